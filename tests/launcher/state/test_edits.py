@@ -146,9 +146,10 @@ def test_changed_values_are_refused_by_name_and_hold_once_confirmed(job):
     for _ in range(2):  # the same error twice would speak against the state
         job.is_refused(f"would override the new values: {names}")
     confirmed = job.run(1, "--accept-changes", "--rate 0.02", FAIL="17")
-    assert "settings 16: 3 2.5 0.25 0.01" in confirmed.out
-    assert re.search(r"the state overrides .*'optimizer.lr' \(0.01, now 0.02\)", confirmed.err)
-    assert "settings 18: 3 2.5 0.25 0.01" in job.run(0, arguments="--rate 0.02").out
+    assert "settings 16: 3 2.5 0.25 0.02" in confirmed.out
+    assert re.search(r"new values hold: .*'optimizer.lr' \(0.01, now 0.02\)", confirmed.err)
+    assert "new schedule, the rate of optimizer is 2e-07, not 1e-07," in confirmed.err
+    assert "settings 18: 3 2.5 0.25 0.02" in job.run(0, arguments="--rate 0.02").out
     assert job.logged() == [*range(1, 25)]
 
 

@@ -22,6 +22,7 @@ from distroml.model.reports import (
     CHECKPOINT_ERRORS,
     GIVEN_UP,
     INSTALLED_OVER,
+    STARTS_AGAIN,
     STEPS_ASIDE,
     STORE_OUTDATED,
     ProgramEnd,
@@ -450,7 +451,8 @@ def _as_its_program(fact: WorkerFact) -> WorkerFact:
         return fact
     failure = None
     if end.error:
-        kind = FailureKind.STATE_GONE if end.error.startswith(STEPS_ASIDE) else FailureKind.ERROR
+        is_planned = end.error.startswith((STEPS_ASIDE, STARTS_AGAIN))
+        kind = FailureKind.STATE_GONE if is_planned else FailureKind.ERROR
         failure = WorkerFailure(kind=kind, error=end.error, traceback=end.traceback, at=end.at)
     return replace(
         fact, failure=failure, exit_code=end.exit_code, ended_at=end.at, pid=fact.program_pid

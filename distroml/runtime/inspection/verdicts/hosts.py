@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from distroml.common.text.quantities import numbered
 from distroml.model import FailureKind, Incident
 from distroml.model.nodes.names import in_users_words
-from distroml.model.reports import GROWS, HOST_LEAVES
+from distroml.model.reports import GROWS, HOST_LEAVES, STARTS_AGAIN
 from distroml.runtime.inspection.verdicts.verdict import Setting, Verdict, VerdictKind
 
 
@@ -16,6 +16,8 @@ def explain(incident: Incident, setting: Setting) -> Verdict | None:
     cause, error = incident.cause, incident.cause.error or ""
     if error.startswith(GROWS):
         return replace(restated(incident, setting), kind=VerdictKind.PLANNED, ranks=(), hosts=())
+    if error == STARTS_AGAIN:
+        return setting.verdict(VerdictKind.PLANNED, [], error)
     if cause.node is None:
         return None
     host = setting.host(cause.node)

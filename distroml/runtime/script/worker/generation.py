@@ -24,6 +24,7 @@ from distroml.model.reports import (
     HOST_LEAVES,
     MISCONFIGURED_EXIT,
     NO_SAVE_YET,
+    STARTS_AGAIN,
     STEPS_ASIDE,
     STORE_OUTDATED,
     ProgramEnd,
@@ -596,6 +597,8 @@ class Membership:
             refusal = self._context.warm.give_up_if_failed(program, exit_code, error)
         if refusal:  # the script is not at fault
             end, exit_code, error = replace(end, error=STEPS_ASIDE + refusal), 0, ""
+        elif end.error == STARTS_AGAIN:
+            exit_code, error = 0, ""
         if reason := self._survival.kill_if_restart_needed(error):
             end = replace(end, error=_given_up(reason).error)
         elif self._manager.await_shutdown():

@@ -1,4 +1,4 @@
-"""The user's code and configuration files as this process has read them, by which later edits are recognized.
+"""The user's code, configuration and data files as this process has read them, by which later changes are recognized.
 
 A file has a name that is the same wherever the script's folder is copied to.
 """
@@ -10,6 +10,7 @@ import contextlib
 import importlib.util
 import io
 import os
+import re
 import stat
 import sys
 import time
@@ -17,7 +18,7 @@ from importlib.machinery import SourceFileLoader
 
 from . import callers
 from .hooks.table import EDITS
-from .line import FILE_CLOCK
+from .line import FILE_CLOCK, STATE_SOCKET
 from .workdir import events
 
 TYPE_CHECKING = False
@@ -29,10 +30,12 @@ if TYPE_CHECKING:
     from .workdir.events import Event, Subscription
 
 MAX_FILES, MAX_CONFIGURATIONS = 4096, 64
+MAX_DATA_FILES, MAX_LOADED_VALUES = 256, 20_000
 MAX_CONFIGURATION_BYTES = 256 * 1024
 MAX_TEXT_BYTES = 16 * 2**20
 """The limit for all files together, beyond which only a file's checksum is kept."""
 _SUFFIXES = (".py", ".yaml", ".yml", ".json", ".toml", ".ini", ".cfg", ".conf", ".gin", ".jsonnet")
+_NO_DATA = re.compile(r"^/(proc|sys|dev|etc|usr|lib\w*|run)/|/(\.|__pycache__/)|\.pyc?$")
 _stat = os.stat  # the fence replaces it
 
 
@@ -58,7 +61,17 @@ class Sources:
         self._written: set[str] = set()
         self._unnamed: set[str] = set()
         """The paths of the written files that ``written`` has yet to name."""
-        self._reading: Subscription | None = None
+        self._reading: list[Subscription] = []
+        self.data: dict[str, bool] = {}
+        """The paths of the other files that the setup has read, and whether the script has written each, then or later."""
+        self.outputs: set[str] = set()
+        """The paths that the setup has made or written."""
+        self.loaded: set[tuple[str, object]] = set()
+        """The names and the values of the numbers in the checkpoints that the setup has loaded."""
+        self.environment = dict(os.environ)
+        self.began_s = self.ended_s = time.time(), time.monotonic()
+        """Both clocks at the beginning and at the end of the setup."""
+        self.directory = os.getcwd()
         self.script = ""
         """The name of the file that Python was started with."""
         self.arguments = list(sys.argv)[1:]
@@ -72,27 +85,44 @@ class Sources:
         if os.path.isfile(script := sys.argv[0]) and not script.startswith("-"):
             # From 3.9 on, Python makes the script's path absolute, but does not normalize it.
             self._runs(os.path.join(os.getcwd(), script) if sys.version_info >= (3, 9) else script)
-        self._reading = events.subscribe(
-            EDITS, [events.READ], self._reads, in_sandbox=True, samples=True
-        )
-        events.subscribe(
-            EDITS, [events.WRITE, events.RENAME], self._writes, in_sandbox=True, samples=True
-        )
+        self._reading = [
+            events.subscribe(EDITS, [events.READ], self._reads, in_sandbox=True, samples=True)
+        ]
+        if STATE_SOCKET in os.environ:
+            self._reading.append(events.subscribe(EDITS, [events.LOAD], after=self._has_loaded))
+        changes = events.WRITE, events.SAVE, events.RENAME, events.MKDIR
+        events.subscribe(EDITS, changes, self._writes, in_sandbox=True, samples=True)
         EDITS.observe(io, "open_code", self._opens_code)
         EDITS.steer(SourceFileLoader, "get_code", self._get_code)
 
     def end_setup(self) -> None:
         """Note that the script has come to its loop. What it reads from now on is no configuration."""
-        self._is_setting_up = False
-        if self._reading is not None:
-            self._reading.cancel()
+        if self._is_setting_up:
+            self._is_setting_up, self.ended_s = False, (time.time(), time.monotonic())
+        while self._reading:
+            self._reading.pop().cancel()
+
+    @property
+    def script_folder(self) -> str:
+        return self._script_folder
+
+    def note_data(self, path: str) -> None:
+        """Count a file among the setup's ``data``, unless it is the system's, a library's or a cache's."""
+        if len(self.data) >= MAX_DATA_FILES or callers.is_in_environment(path):
+            return
+        name = self.name_for(path)
+        if not (
+            _NO_DATA.search(path if name.startswith(os.pardir) else f"./{name}")
+            or name in self.files
+        ):
+            self.data.setdefault(path, path in self.outputs)
 
     @property
     def written(self) -> set[str]:
         """The names of the files that the script has written, which are no edits."""
         while self._unnamed:  # naming a file at each write would slow a script that writes many
             if not callers.is_in_environment(path := self._unnamed.pop()):
-                self._written.add(self._name(path))
+                self._written.add(self.name_for(path))
         return self._written
 
     def begin(self) -> None:
@@ -132,13 +162,13 @@ class Sources:
             if not self.script:
                 self._script_folder = os.path.join(os.path.dirname(os.path.abspath(path)), "")
                 self.script = os.path.basename(path)
-            self._note_code(self._name(path), path)
+            self._note_code(self.name_for(path), path)
 
     def _get_code(self, get_code: Callable[..., Any], loader: Any, fullname: str | None) -> Any:
         path, source = getattr(loader, "path", None), None
         if isinstance(path, str) and not callers.is_library(path):
             with contextlib.suppress(Exception):
-                source = self._note_code(self._name(path, fullname or ""), path)
+                source = self._note_code(self.name_for(path, fullname or ""), path)
         if source is not None and _may_have_old_bytecode(source.path):
             return loader.source_to_code(loader.get_data(path), path)
         return get_code(loader, fullname)
@@ -159,15 +189,35 @@ class Sources:
     def _reads(self, event: Event) -> None:
         if _is_users(event.path) and event.path not in self._names:
             self._note_configuration(os.path.normpath(event.path))
+        if event.path and STATE_SOCKET in self.environment:
+            self.note_data(os.path.normpath(event.path))
+
+    def _has_loaded(self, event: Event) -> None:
+        waiting = [("", event.result)]
+        for name, value in waiting:
+            if type(value) in (int, float):
+                self.loaded.add((name, value))
+            elif issubclass(type(value), dict) and len(waiting) < MAX_LOADED_VALUES:
+                waiting += [item for item in dict.items(value) if type(item[0]) is str]
+            elif type(value) is list and len(waiting) < MAX_LOADED_VALUES:
+                waiting += [(name, item) for item in value[:MAX_CONFIGURATIONS]]
 
     def _writes(self, event: Event) -> None:
         is_real = self._is_setting_up or not callers.is_sandboxed
+        if is_real and (self._is_setting_up or self.data):
+            self._note_output(os.path.normpath(event.path))
         has_room = len(self._written) + len(self._unnamed) < MAX_FILES
         if has_room and is_real and event.path.endswith(_SUFFIXES):
             self._unnamed.add(event.path)
 
+    def _note_output(self, path: str) -> None:
+        if path in self.data:
+            self.data[path] = True
+        elif self._is_setting_up and len(self.outputs) < MAX_FILES:
+            self.outputs.add(path)
+
     def _note_configuration(self, path: str) -> None:
-        name = self._name(path)
+        name = self.name_for(path)
         if name in self.files or self._configuration_count >= MAX_CONFIGURATIONS:
             return
         is_named = any(word.endswith(os.path.basename(path)) for word in self.arguments)
@@ -175,7 +225,7 @@ class Sources:
         if (is_named or is_near) and (source := _read(path, is_code=False)):
             self._configuration_count += self._add(name, source)
 
-    def _name(self, path: str, module: str = "") -> str:
+    def name_for(self, path: str, module: str = "") -> str:
         """Name a module's file by its place in its package, and any other relative to the script or the directory."""
         path, stem = os.path.abspath(path), module.replace(".", os.sep)
         if path.startswith(self._script_folder):
@@ -205,7 +255,7 @@ class Sources:
             )
 
     def _has_written(self, name: str, source: Source) -> bool:
-        if self._name(source.path) in self.written:  # its name as a module may be another
+        if self.name_for(source.path) in self.written:  # its name as a module may be another
             self.written.add(name)
         return name in self.written
 

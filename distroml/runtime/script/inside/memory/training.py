@@ -16,7 +16,8 @@ from typing import Any, Final, NoReturn, TypeVar
 import torch
 
 from distroml.errors import DistroMLError
-from distroml.model.reports import GIVES_WAY, MISCONFIGURED_EXIT, REFUSES
+from distroml.model.reports import GIVES_WAY, MISCONFIGURED_EXIT, REFUSES, STARTS_AGAIN
+from distroml.runtime.checkpoint.kept.format import State as KeptState
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.script.inside import log
 from distroml.runtime.script.inside.injected import line
@@ -27,16 +28,17 @@ from distroml.runtime.script.inside.memory.files.keeper import Files
 from distroml.runtime.script.inside.memory.kept import keeping
 from distroml.runtime.script.inside.memory.kept.keeping import Keeping
 from distroml.runtime.script.inside.memory.kept.loading import Loader
+from distroml.runtime.script.inside.memory.kept.starts import trial, wording
+from distroml.runtime.script.inside.memory.kept.starts.review import Occasion, Review
+from distroml.runtime.script.inside.memory.kept.starts.version import code_digest
 from distroml.runtime.script.inside.memory.network.peers import Meeting, Peers
 from distroml.runtime.script.inside.memory.pace import Pace, interval_in_environment
 from distroml.runtime.script.inside.memory.plans import Label, Seat
 from distroml.runtime.script.inside.memory.snapshots import NotFinite, Snapshots, TooLittleMemory
-from distroml.runtime.script.inside.memory.state.edits import Review, code_digest
 from distroml.runtime.script.inside.memory.state.tensors import State, position_in
 from distroml.runtime.script.inside.memory.verification.records import Records
 from distroml.runtime.script.inside.memory.verification.verifier import Verifier
 from distroml.runtime.script.inside.shared import timeouts
-from distroml.runtime.script.inside.shared.edits.places import Places
 from distroml.runtime.script.inside.shared.snapshots.stateful import Accessors, Stateful
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 
@@ -181,24 +183,18 @@ class Training:
         self.is_from_store = False
         self.may_change_ranks = False
         """Whether the loop can continue from a kept state of another number of ranks."""
-        self._review = Review(self._peers, self.say)
         self._may_refuse = self.keeps_state and line.LAUNCHER in os.environ
         """Whether the state outlives this run, and the user can confirm a change. A cluster's job has no such option."""
+        place = self._keeping.terms.place if self._keeping and self._may_refuse else None
+        self._review = Review(self._peers, self.say, place)
         self._loader: Loader | None = None
         self.is_discarded: Callable[[Exception], bool] = lambda error: False
         """Returns whether the step in which the ranks' connection has failed is discarded, so that the script goes on."""
-        self._subject = ""
-        """What messages call the snapshot to resume from."""
 
     @property
     def keeps_state(self) -> bool:
         """Whether snapshots are also written to a state directory."""
         return self._keeping is not None
-
-    @property
-    def accepts_changes(self) -> bool:
-        """Whether the user has confirmed that this run differs from the one whose state it continues from."""
-        return self._keeping is not None and self._keeping.terms.accepts_changes
 
     @property
     def follows_failure(self) -> bool:
@@ -302,7 +298,12 @@ class Training:
         ``resume`` does so too. All ranks call it earlier if they restore some variables on their way.
         """
         self._review.note(self._state)
-        self._refuse(self._review.check_settings(self._subject, may_refuse=self._may_refuse))
+        earlier = partial(trial.read, self._directory, self.seat.rank)
+        if (verdict := self._review.check_settings(earlier)).needs_trial:
+            if self.agree(trial.write(self._directory, self.seat.rank, self._review.start), all):
+                self._start_again()
+            verdict = self._review.check_settings(earlier, may_try=False)
+        self._refuse(verdict.refusal)
 
     def refuse_if_edited(self, problem: str) -> None:
         """End the run if a changed script cannot continue from a state that is kept. It involves no other rank."""
@@ -311,7 +312,7 @@ class Training:
 
         def say_unless_ended() -> None:
             time.sleep(REFUSING_S * (self.seat.rank > 0))
-            say(f"distroml: {self._review.refusal(self._subject, problem)}")
+            say(f"distroml: {self._review.refusal(problem)}")
 
         self._exit(say_unless_ended)
 
@@ -319,11 +320,12 @@ class Training:
         """Free the selected snapshot without loading it. ``reason`` is a predicate, such as "is from another loop".
 
         Args:
-            is_lost: the script has not come to the snapshot's loop, which ends the run if an edit may be the cause.
+            is_lost: the script has not come to the snapshot's loop. That ends the run if an edit may be the cause, or
+                if the snapshot is all that an earlier run has left.
         """
         assert self.label is not None
         if is_lost:
-            self._refuse_edit(f"it {reason}")
+            self._refuse_state(f"it {reason}")
         self._review.close()
         step, self.label = self.label.step, None
         self.notes.attempts, self.notes.resumed_step, self.notes.is_from_store = 0, None, False
@@ -348,9 +350,11 @@ class Training:
                 saved = position_in(*self._snapshots.blobs())[1]
                 if edit and edit.is_extra_rank:
                     saved = saved._replace(logs=[])
-                self._files.roll_back(saved, self._step, Places() if self.is_from_store else None)
+                places = self._review.places() if self.is_from_store else None
+                self._files.roll_back(saved, self._step, places)
             self.say(f"the state of step {label.step} comes from {self.source}")
-            self._review.apply(self._subject, label.step)
+            self._review.apply(label.step)
+            self._review.inherit()
             self._review.close()
         self.verifier.begin_steps(is_resumed=label is not None and edit is None)
         self._reports.begins(lambda: self._step, is_resumed=label is not None)
@@ -495,6 +499,9 @@ class Training:
         if self.label is None and (label := loader.load_newest(first, suspect, code_digest())):
             self.label, self.source, self.is_from_store = label, keeper.terms.place, True
             self.notes.is_outdated = self.notes.is_from_store = True
+        is_lost = self.label is None and loader.has_lost_progress and self._may_refuse
+        if is_lost and not self.agree(self.seat.has_save, any):
+            self._refuse(wording.none_usable(keeper.terms.place))
         self._announce_start(keeper)
 
     def _announce_start(self, keeper: Keeping) -> None:
@@ -510,16 +517,40 @@ class Training:
     def _find_edit(self, step: int) -> None:
         outline, find = self._snapshots.blobs()
         blobs = [*map(find, position_in(outline, find)[2])]
-        self._subject = f"the state of step {step} in {self.source}"
-        is_confirmed = self._may_refuse and self.accepts_changes and self.is_from_store
-        self._review.open(blobs, is_confirmed=is_confirmed)
+        occasion = Occasion(f"the state of step {step} in {self.source}")
+        if self._may_refuse and self._keeping and (state := self._loaded_state):
+            terms = self._keeping.terms
+            occasion = occasion._replace(
+                may_refuse=True,
+                is_confirmed=terms.accepts_changes,
+                is_of_another_run=state.name.run != terms.run,
+                is_branch=state.name.run == terms.branched_run,
+            )
+        self._review.open(blobs, occasion)
         if (edit := self._review.edit) and edit.changes_ranks and not self.may_change_ranks:
             self._refuse_edit("a framework's place in its data depends on the number of ranks")
+
+    @property
+    def _loaded_state(self) -> KeptState | None:
+        return self._loader.loaded if self._loader and self.is_from_store else None
+
+    def _refuse_state(self, problem: str, *, has_older: bool = False) -> None:
+        """End the run on all ranks together if a changed script, or a later run, cannot use its state."""
+        self._refuse_edit(problem)
+        state, keeper = self._loaded_state, self._keeping
+        if state and keeper and state.name.run != keeper.terms.run and self._may_refuse and not has_older:  # fmt: skip
+            self._refuse(self._review.refusal(problem))
+
+    def _start_again(self) -> NoReturn:
+        """End all ranks at the loop, so that the next start can compare its values with this one's."""
+        self.notes.attempts, self.notes.resumed_step = 0, None
+        self.write_notes()
+        self._exit(self._peers.barrier, STARTS_AGAIN)
 
     def _refuse_edit(self, problem: str) -> None:
         """Do what ``refuse_if_edited`` does, on all ranks together."""
         if self._review.edit is not None and self._may_refuse:
-            self._refuse(self._review.refusal(self._subject, problem))
+            self._refuse(self._review.refusal(problem))
 
     def _refuse(self, refusal: str) -> None:
         """End the run together with all other ranks, unless ``refusal`` is empty."""
@@ -527,8 +558,8 @@ class Training:
             self.say(refusal)
             self._exit(self._peers.barrier)
 
-    def _exit(self, at_last: Callable[[], None]) -> NoReturn:
-        """Exit with the error after which no restart follows, and leave the kept state and the script's files as they were.
+    def _exit(self, at_last: Callable[[], None], error: str = REFUSES) -> NoReturn:
+        """Exit without training, and leave the kept state as it was. After a refusal, the script's files are too.
 
         An exception would run the script's own handlers, which may save its untrained model over a checkpoint.
         """
@@ -537,18 +568,18 @@ class Training:
                 signal.signal(signal.SIGTERM, signal.SIG_DFL)
             with log.unseen(), suppress(KeyError, OSError):
                 Path(os.environ["TORCHELASTIC_ERROR_FILE"]).write_text(
-                    json.dumps({"message": REFUSES})
+                    json.dumps({"message": error})
                 )
             if self.is_from_store:  # or it would be written again, as this run's
                 self._snapshots.clear()
             for stream in (sys.stdout, sys.stderr):
                 with suppress(Exception):  # the script may have replaced or closed it
                     stream.flush()
-            if self._files:
+            if self._files and error == REFUSES:
                 self._files.undo_setup()
             at_last()
         finally:
-            os._exit(MISCONFIGURED_EXIT)
+            os._exit(MISCONFIGURED_EXIT if error == REFUSES else 1)
 
     def _go_without(self, reason: str) -> None:
         self.say(f"{reason}, so the script goes on from its own state")
@@ -678,10 +709,11 @@ class Training:
         for rank, problem in self._peers.agree(problems, _first):
             self._load_failed(rank, problem)
         if self._loader is not None:
-            self._refuse(self._review.check_replicas(self._subject, self._loader.digests_of))
+            self._refuse(self._review.check_loaded(self._loader.digests_of))
 
     def _load_failed(self, rank: int, problem: str) -> NoReturn:
-        self._refuse_edit(problem)
+        has_older = self._loader is not None and self._loader.has_older(self._step)
+        self._refuse_state(problem, has_older=has_older)
         self._snapshots.clear()
         self.distrust()
         self._peers.barrier()

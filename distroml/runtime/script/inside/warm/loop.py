@@ -16,7 +16,7 @@ from distroml.model.reports import is_peer_connection_error
 from distroml.runtime.script.inside import log, rehearsal
 from distroml.runtime.script.inside.injected import line
 from distroml.runtime.script.inside.memory import training as trainings
-from distroml.runtime.script.inside.memory.state.edits import end_setup
+from distroml.runtime.script.inside.memory.kept.starts.review import end_setup
 from distroml.runtime.script.inside.memory.state.objects import ScriptObjects, has_captured_graph
 from distroml.runtime.script.inside.memory.state.tensors import State
 from distroml.runtime.script.inside.memory.training import Training

@@ -9,6 +9,7 @@ from torch.nn import Module
 
 from distroml.runtime.script.inside.in_place import steps
 from distroml.runtime.script.inside.memory.training import Training
+from distroml.runtime.script.inside.shared.edits import schedules
 from distroml.runtime.script.inside.shared.variables.changes import Changes, Scanning
 
 
@@ -33,6 +34,8 @@ class Parts:
         self, state: steps.State, on_scan: Callable[[Changes], None] = lambda changes: None
     ) -> None:
         self._parts, self._on_scan = [*state.shared.values(), *state.own.values()], on_scan
+        for name, part in state.own.items():
+            schedules.note(("__main__", name), part)
 
     def state_dict(self) -> list[Any]:
         for part in self._parts:

@@ -14,8 +14,8 @@ from distroml.runtime.script.inside.in_place.loop import Loop
 from distroml.runtime.script.inside.in_place.session import session
 from distroml.runtime.script.inside.memory.frameworks import beside, parts
 from distroml.runtime.script.inside.memory.frameworks.beside import Beside, QuietReports
+from distroml.runtime.script.inside.memory.kept.starts.review import end_setup
 from distroml.runtime.script.inside.memory.state import buckets
-from distroml.runtime.script.inside.memory.state.edits import end_setup
 from distroml.runtime.script.inside.memory.state.tensors import State
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 

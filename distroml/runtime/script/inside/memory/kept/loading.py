@@ -35,7 +35,9 @@ class Loader:
     ) -> None:
         self._terms, self._snapshots, self._peers, self._say = keeping.terms, snapshots, peers, say
         self._folder, self._fetch = StateFolder(keeping.terms.place), keeping.fetch
-        self._loaded: State | None = None
+        self.loaded: State | None = None
+        self.has_lost_progress = False
+        """Whether a whole state of an earlier run has been passed over, although the script has no newer save."""
 
     def has_older(self, step: int) -> bool:
         """Return whether there is a whole state from before ``step``."""
@@ -60,13 +62,14 @@ class Loader:
                     return self._load(state)
             except Damaged as error:
                 reason = f"is damaged: {str(error).rstrip('.')}"
+            self.has_lost_progress |= name.run != self._terms.run and not (state.missing or first)
             self._say(f"the state of step {name.step} in {self._terms.place} {reason}")
         return None
 
     def digests_of(self, rank: int) -> set[bytes]:
         """Return the blobs that one rank has in the state that was loaded."""
-        assert self._loaded is not None
-        file = self._together(partial(self._folder.open, self._loaded, rank))
+        assert self.loaded is not None
+        file = self._together(partial(self._folder.open, self.loaded, rank))
         return {blob.digest for blob in file.header.blobs}
 
     @cached_property
@@ -113,7 +116,7 @@ class Loader:
         )
         if label is None:
             raise Damaged("a tensor does not match its digest.")
-        self._loaded = state
+        self.loaded = state
         return label
 
     def _together(self, read: Callable[[], T]) -> T:

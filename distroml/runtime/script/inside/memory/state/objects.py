@@ -22,7 +22,7 @@ from distroml.runtime.script.inside.memory.state.batches import Epochs
 from distroml.runtime.script.inside.memory.state.hooks import Hooks
 from distroml.runtime.script.inside.memory.state.pass_counters import PassCounters
 from distroml.runtime.script.inside.memory.state.tensors import outermost
-from distroml.runtime.script.inside.shared.edits import edit, settings
+from distroml.runtime.script.inside.shared.edits import edit, schedules, settings
 from distroml.runtime.script.inside.shared.loaders.batches import Batches
 from distroml.runtime.script.inside.shared.loaders.persistent import PersistentLoaders
 from distroml.runtime.script.inside.shared.snapshots.addresses import Originals, tensors_in
@@ -168,7 +168,8 @@ class ScriptObjects:
         }
         self._originals = Originals(self._stateful)
         for name, scheduler in _of_type(self._stateful, LRScheduler).items():
-            settings.note(("__main__", name), vars(scheduler))
+            if not schedules.note(("__main__", name), scheduler):
+                settings.note(("__main__", name), vars(scheduler))
 
     def _is_replayed(self, value: object) -> bool:
         """Return whether a restart brings an iterator to its position. It cannot if an earlier loop has read it too."""

@@ -10,14 +10,20 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from distroml.runtime.script.inside.shared.edits import lines
-from distroml.runtime.script.inside.shared.edits.clues import MEMBER, Clues
 from distroml.runtime.script.inside.shared.edits.lines import Diff, Lines
-from distroml.runtime.script.inside.shared.edits.settings import Path, Settings, key_of, plain
+from distroml.runtime.script.inside.shared.edits.settings import (
+    EXTENT,
+    OPAQUE,
+    Path,
+    Settings,
+    extent,
+    is_in_script,
+    key_of,
+    plain,
+)
 
-ARGUMENTS: Final = "the arguments"
-"""The name under which the script's arguments count as a file."""
 MAX_ROUND_NUMBER, MAX_ROUND_DIGITS = 10**9, 6
-"""The limits beyond which a number may be a time or a random draw."""
+"""The limits beyond which a number may be a time, a random draw or a loss."""
 _FOUND_AT_START: Final = re.compile(r"seed|start|begin|resum|initial|first|last|best|step_count")
 """Matches the names of values that a script may draw, or take from its own checkpoint."""
 
@@ -27,26 +33,27 @@ class Edit:
     """What distinguishes this start from the one whose snapshot it loads."""
 
     texts: Mapping[str, tuple[bytes, bytes]]
-    """The old and the new text of each changed file, by name."""
-    others: list[bytes] = field(default_factory=list)
-    """The texts of the code that is unchanged."""
+    """The old and the new text of each changed file of code, by name."""
     before: Settings = field(default_factory=dict)
-    """The old settings, by ``key_of``."""
+    now: Settings = field(default_factory=dict)
+    """The settings of the two starts, by ``key_of``."""
     scripts: tuple[str, str] = ("", "")
     """The old and the new name of the script's own file."""
     is_confirmed: bool = False
     changes_ranks: bool = False
     is_extra_rank: bool = False
     """Whether this rank did not exist, and loads the part of another."""
-    unsteady: set[Path] = field(default_factory=set)
-    """The keys of the settings that differ on the ranks that did exist."""
+    is_branch: bool = False
+    """Whether the state is that of another run, whose folders and names this one does not take over."""
     keeps_old_values: bool = False
+    changed: set[Path] = field(default_factory=set)
+    """The keys of the settings that the user has changed."""
+    unsteady: set[Path] = field(default_factory=set)
+    """The keys of the settings that differ for another reason, on the ranks that did exist."""
     overridden: set[Path] = field(default_factory=set)
     """The keys of the variables that have got the state's values in place of their own."""
-
-    @functools.cached_property
-    def clues(self) -> Clues:
-        return Clues(self.texts, self.others)
+    replaced: dict[Path, tuple[Any, Any]] = field(default_factory=dict)
+    """The state's and the script's value of each plain variable that has kept the script's, by its key."""
 
     def is_same_site(self, saved: Lines, now: Lines) -> bool:
         """Return whether two stacks are at the same place, before and after the edit."""
@@ -57,41 +64,48 @@ class Edit:
     def is_same_line(self, file: str, old: int, new: int) -> bool:
         return self._diffs[file]().is_same(old, new) if file in self._diffs else old == new
 
-    def changed_among(self, settings: Settings) -> list[Path]:
-        """Return the settings that the edit has changed."""
-        return [
-            path for path, new in settings.items() if self.differs(path, new)
-            if self._is_changed(path, self.before[key_of(path)], new)
-        ]  # fmt: skip
-
     def differs(self, path: Path, setting: object) -> bool:
         """Return whether a setting was another one before, for whatever reason."""
         return bool(self.before.get(key_of(path), setting) != setting)
 
     def holds(self, path: Path, old: Any, new: Any) -> bool:
         """Return whether a variable that training had not changed keeps its ``new`` value, instead of the state's ``old``."""
+        key, values = key_of(path), (plain(old), plain(new))
         if self.keeps_old_values:
             return False
-        if self.is_extra_rank and key_of(path) not in self.unsteady:
-            return True
-        if self.changes_ranks and _extent(old) != _extent(new):  # a rank's share of something
-            return True
-        return self._is_changed(path, plain(old), plain(new))
-
-    def _is_changed(self, path: Path, old: object, new: object) -> bool:
-        name = next((key for key in reversed(path[1:]) if type(key) is str), "")
-        function, is_function, _ = str(path[0]).partition("()")
-        is_member = any(type(key) is str for key in path[2:]) or ":" in function
-        scope = MEMBER if is_member else function * bool(is_function)
-        clues = self.clues
-        if clues.has_assigned(name, new):
-            return True
-        is_likely = not _FOUND_AT_START.search(name.lower()) and (
-            clues.has_reached(scope, name, through_calls=isinstance(new, int | float))
-            or clues.has_written(old, new)
-            or (self.is_confirmed and _is_round(old) and _is_round(new))
+        holds = (
+            not self.changed.isdisjoint((key, (*key, EXTENT)))
+            or (self.is_extra_rank and key not in self.unsteady)
+            or (self.changes_ranks and extent(old) != extent(new))  # a rank's share of something
+            or (self.is_branch and type(values[0]) is type(values[1]) is str)
+            or (key not in self.now and self._may_follow_change(path, *values))
         )
-        return (is_likely or clues.has_changed(scope, name)) and not clues.is_drawn(name)
+        if holds and OPAQUE not in values:
+            self.replaced[key] = values
+        return holds
+
+    def has_added(self, path: Path) -> bool:
+        """Return whether only this start's setup has made a key of a dict."""
+        return key_of(path) in self._added
+
+    def _may_follow_change(self, path: Path, old: object, new: object) -> bool:
+        """Return whether a value from inside the loop, which is no setting, may differ through the user's change.
+
+        It was computed before the weights were loaded, so a loss or an accuracy has to come from the state.
+        """
+        if any((self.before.get(key), self.now.get(key)) == (old, new) for key in self.changed):
+            return True
+        if _FOUND_AT_START.search(str(path[-1]).lower()) or not (_is_round(old) and _is_round(new)):
+            return False
+        return self.is_confirmed or (bool(self.texts) and is_in_script(path) and len(path) == 2)
+
+    @functools.cached_property
+    def _added(self) -> set[Path]:
+        before, now = (
+            {key[:end] for key in keys for end in range(1, len(key) + 1)}
+            for keys in (self.before, self.now)
+        )
+        return now - before
 
     @functools.cached_property
     def _diffs(self) -> dict[str, Any]:
@@ -133,7 +147,3 @@ def _is_round(setting: object) -> bool:
         is_short = math.isclose(setting, float(f"{setting:.{MAX_ROUND_DIGITS}g}"), rel_tol=1e-12)
         return is_short and abs(setting) < MAX_ROUND_NUMBER
     return setting is None or (isinstance(setting, int) and abs(setting) < MAX_ROUND_NUMBER)
-
-
-def _extent(value: Any) -> object:
-    return len(value) if type(value) in (list, tuple, range) else getattr(value, "shape", None)

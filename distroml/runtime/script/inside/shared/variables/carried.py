@@ -12,7 +12,7 @@ from typing import Any
 from distroml.errors import DistroMLError
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.script.inside import log
-from distroml.runtime.script.inside.shared.edits import edit, settings
+from distroml.runtime.script.inside.shared.edits import credentials, edit, schedules, settings
 from distroml.runtime.script.inside.shared.snapshots.addresses import Originals
 from distroml.runtime.script.inside.shared.snapshots.byte_logs import ByteLog
 from distroml.runtime.script.inside.shared.snapshots.optimizers import (
@@ -109,6 +109,8 @@ class Variables:
         self._replaced: dict[Path, list[str]] = {}
         self._revision: tuple[Moves, set[Path]] | None = None
         """The variables that the last restoration into an edited script has found moved, and outdated."""
+        if (sources := log.sources()) is not None:
+            credentials.learn({name: file.text for name, file in sources.files.copy().items()})
         if found := self._scan(lambda path: "top"):
             self._originals = Originals(_copied_whole(found))
             self._note_settings(found)
@@ -235,12 +237,20 @@ class Variables:
                 say(f"distroml: {text.format(_named(paths))}")
 
     def _note_settings(self, found: Found) -> None:
+        if log.sources() is None:
+            return
         entries = self._watch.table.entries
-        for variable in found if log.sources() else ():
-            entry = entries.get(variable.path)
-            if entry and not entry.obstacle and entry.form in ("value", "items", "state"):
-                value = state_of(variable.value) if entry.form == "state" else variable.value
-                with suppress(RuntimeError):  # another thread has changed a dict
+        for variable in found:
+            with suppress(RuntimeError):  # another thread has changed a dict
+                credentials.learn_from(variable.path[-1], variable.value)
+        for variable in found:
+            entry, value = entries.get(variable.path), variable.value
+            if not entry or entry.obstacle or entry.form not in ("value", "items", "state"):
+                continue
+            with suppress(RuntimeError):
+                if entry.form == "state" and not schedules.note(variable.path, value):
+                    settings.note(variable.path, state_of(value), entry.digest)
+                elif entry.form != "state" and not callable(value):
                     settings.note(variable.path, value, entry.digest)
 
     def _origin(self, path: Path) -> Origin:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from distroml.runtime.script.inside.shared.edits import settings
+from distroml.runtime.script.inside.shared.edits import schedules, settings
 from distroml.runtime.script.inside.shared.edits.edit import Edit
 from distroml.runtime.script.inside.shared.edits.settings import key_of, plain
 from distroml.runtime.script.inside.shared.variables.entries import Entry
@@ -80,25 +80,19 @@ class EditedRestoration(Restoration):
 
     def _restore(self, path: Path, entry: Entry, live: Any) -> None:
         if path[:-1] not in self._made and entry.form != "deleted":
-            if live is MISSING and self._is_removed(path, entry):
+            if live is MISSING and entry.origin == "top":
                 self._leave_out(path, entry)
                 return
             if live is not MISSING and self._stays(path, entry, live):
                 self._hold(path)
                 return
         is_dict = entry.form == "shell" and type(live) is dict
-        added = self._added_to(live) if is_dict else {}
-        if entry.form == "state":
-            self._edit.overridden.add(key_of(path))
+        added = self._added_to(path, live) if is_dict else {}
         super()._restore(path, entry, live)
         if self.values[path] is not live and entry.form == "shell":
             self._made.add(path)
         elif added and self.values[path] is live:
             live.update(added | live)
-
-    def _is_removed(self, path: Path, entry: Entry) -> bool:
-        is_name = len(path) == 2 or info_of(type(self.values[path[:-1]])).kind != "container"
-        return entry.origin == "top" or (is_name and self._edit.clues.has_removed(str(path[-1])))
 
     def _stays(self, path: Path, entry: Entry, live: object) -> bool:
         """Return whether a variable keeps its value, if that can be decided without the saved one."""
@@ -108,17 +102,27 @@ class EditedRestoration(Restoration):
         own = self._watch.table.entries.get(path)
         if own is not None and own.digest == entry.digest:
             return False
-        if entry.obstacle:  # such as a closure, whose digest has its line
+        if entry.form != "shell" and callable(live):  # the digest of a function has its line
+            return True
+        if entry.obstacle:
+            return True
+        if entry.parts is None and self._logs.get(path) is None and entry.form != "alias":
+            self.differing.append(path)  # only its digest was kept
             return True
         if entry.form == "alias" and isinstance(entry.digest, str):
             return True  # the numbers of the weights shift if a model is added
-        is_structure = entry.form in ("alias", "shell")
-        return is_structure and (entry.origin == "top" or self._edit.holds(path, self, self))
+        return entry.form in ("alias", "shell") and entry.origin == "top"
 
     def _revised(self, path: Path, entry: Entry, live: Any, saved: Any) -> Any:
         if path[:-1] in self._made or live is MISSING:
             return saved
         return self._merged(path, entry, live, saved)
+
+    def _revised_state(self, path: Path, entry: Entry, live: Any, saved: Any) -> Any:
+        if path in schedules.noted or type(saved) is not dict:  # a schedule is renewed as a whole
+            self._edit.overridden.add(key_of(path))
+            return saved
+        return self._merged(path, entry, live.state_dict(), saved)
 
     def _merged(self, path: Path, entry: Entry, live: Any, saved: Any) -> Any:
         if not (issubclass(type(live), dict) and type(saved) is type(live)):
@@ -140,7 +144,7 @@ class EditedRestoration(Restoration):
                 items[key] = self._merged((*path, key), entry, own[key], value)
             elif entry.origin != "top":
                 items[key] = value
-        added = own if entry.origin == "top" else self._added_to(own)
+        added = own if entry.origin == "top" else self._added_to(path, own)
         items |= {key: value for key, value in added.items() if key not in items}
         if items.keys() != dict.keys(saved):
             self.outdated.add(path)
@@ -150,8 +154,8 @@ class EditedRestoration(Restoration):
             info_of(type(saved)).base.__setitem__(saved, key, value)
         return saved
 
-    def _added_to(self, live: dict[Any, Any]) -> dict[Any, Any]:
-        return {key: value for key, value in live.items() if self._edit.clues.has_added(key)}
+    def _added_to(self, path: Path, live: dict[Any, Any]) -> dict[Any, Any]:
+        return {key: value for key, value in live.items() if self._edit.has_added((*path, key))}
 
     def _hold(self, path: Path) -> None:
         while path not in self._entries:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import marshal
 from typing import Any, Literal, NamedTuple
 
+from distroml.runtime.script.inside.shared.edits import credentials
 from distroml.runtime.script.inside.shared.snapshots.byte_logs import ByteLog
 from distroml.runtime.training.state.values.variables.encoding import marshalled
 from distroml.runtime.training.state.values.variables.search import Path
@@ -64,9 +65,8 @@ class Table:
             log = self._log = ByteLog("the script's small variables")
             self._changed = dict.fromkeys(self.entries)
         if self._changed or not log.parts:
-            log.append(
-                marshalled({path: tuple(self.entries.get(path, ())) for path in self._changed})
-            )
+            rows = {path: tuple(self.entries.get(path, ())) for path in self._changed}
+            log.append(credentials.withheld(marshalled(rows)))
             self._changed = {}
         return log
 

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 import torch
 
+from distroml.runtime.script.inside.shared.edits import credentials, translation
 from distroml.runtime.script.inside.shared.variables.changes import adopted_names
 
 MAX_SETUP_S = 3600
@@ -39,7 +40,7 @@ def chosen(name: object, own: Any, lost: Any, processes: Processes) -> Any:
     Process-specific values stay, and dicts are merged by key. A missing directory inside the working directory is
     created.
     """
-    if is_of_process(name, own, lost, processes):
+    if is_own_in_any_case(own, lost) or is_of_process(name, own, lost, processes):
         return own
     if issubclass(type(own), dict) and type(lost) is type(own):
         for key, value in list(dict.items(lost)):
@@ -54,6 +55,13 @@ def chosen(name: object, own: Any, lost: Any, processes: Processes) -> Any:
     if _is_path(own) and _is_path(lost) and own != lost:
         adopted_names.append((str(own), str(lost)))
     return lost
+
+
+def is_own_in_any_case(own: Any, lost: Any) -> bool:
+    """Return whether a string or path has a credential, or is what the lost one was before or after its translation."""
+    if not (_is_path(own) and _is_path(lost)):
+        return credentials.is_in(own)
+    return credentials.is_in(own) or lost in (own, translation.translated(own))
 
 
 def is_of_process(name: object, own: Any, lost: Any, processes: Processes) -> bool:

@@ -9,6 +9,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from distroml.runtime.script.inside.shared.edits import translation
 from distroml.runtime.script.inside.shared.snapshots.addresses import can_take
 from distroml.runtime.script.inside.shared.snapshots.byte_logs import ByteLog
 from distroml.runtime.script.inside.shared.variables import process
@@ -168,10 +169,12 @@ class Restoration:
             if entry.form == "items"
             else decode(parts[0], parts[1:], self._find)
         )
+        if translation.is_needed_for(parts):
+            value = translation.translated(value, self._found.homes)
         if entry.form == "state":
             if "load_state_dict" not in info_of(type(live)).defines:
                 raise _Refused("is a library's object that the new process has not made")
-            live.load_state_dict(value)
+            live.load_state_dict(self._revised_state(path, entry, live, value))
             return
         if (revised := self._revised(path, entry, live, value)) is not value:
             self.values[path] = revised
@@ -183,6 +186,8 @@ class Restoration:
         ):
             value = os.getpid()  # or the script would conclude that it was forked, and reseed
         elif entry.origin == "top" and live is not MISSING and not self._is_from_step(path):
+            if process.is_own_in_any_case(live, value):
+                return
             if (value := process.chosen(path[-1], live, value, self._processes)) is live:
                 # A library's bookkeeping would be noise, and so would a function that our hooks have wrapped.
                 if not (str(path[-1]).startswith("_") or inspect.isroutine(live)):
@@ -202,6 +207,10 @@ class Restoration:
 
     def _revised(self, path: Path, entry: Entry, live: Any, saved: Any) -> Any:
         """Return ``saved``, which a subclass may have changed, or ``live`` to leave the variable alone."""
+        return saved
+
+    def _revised_state(self, path: Path, entry: Entry, live: Any, saved: Any) -> Any:
+        """Return the ``state_dict`` that a library's object gets."""
         return saved
 
     def _parts(self, path: Path, entry: Entry) -> list[bytes]:

@@ -9,6 +9,7 @@ from typing import Any
 
 from torch import nn
 
+from distroml.runtime.script.inside.shared.edits import credentials
 from distroml.runtime.script.inside.shared.snapshots.byte_logs import ByteLog
 from distroml.runtime.script.inside.shared.variables.entries import (
     Entry,
@@ -250,7 +251,7 @@ class Watch:
         if watched.reader and (log := watched.reader.log) and log.size_bytes > MAX_INLINE_BYTES:
             log.need = "if there is room" if is_initial else "unless shared"
             self._initial_bytes += log.size_bytes * is_initial
-            self.logs[path] = log
+            self.logs[path] = _without_secrets(log) if is_initial else log
         if entry.obstacle and _is_in_stream(path, found) and not variable.in_library:
             if entry.form != "shell":
                 self.table.remove(path)
@@ -322,6 +323,14 @@ def state_of(value: Any) -> object:
         return value.state_dict()
     except Exception:
         return value
+
+
+def _without_secrets(log: ByteLog) -> ByteLog:
+    """Return the log of a value, or a copy with placeholders if it has credentials, as a copy of the environment does."""
+    if log.size_bytes > credentials.MAX_SEARCHED_BYTES:
+        return log
+    parts = [*map(credentials.withheld, log.parts)]
+    return log if parts == log.parts else ByteLog(log.name, parts, log.need)
 
 
 def _is_in_stream(path: Path, found: Found) -> bool:

@@ -6,13 +6,15 @@ A script here calls ``begin`` where its loop begins, and ``boundary`` where the 
 import pickle
 import sys
 from textwrap import dedent
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 
 import pytest
 
 from distroml.runtime.script.inside import log
-from distroml.runtime.script.inside.shared.edits import edit, settings
+from distroml.runtime.script.inside.injected.line import STATE_SOCKET
+from distroml.runtime.script.inside.shared.edits import credentials, edit, settings, translation
 from distroml.runtime.script.inside.shared.edits.edit import Edit
+from distroml.runtime.script.inside.shared.edits.starts import Start, compare
 from distroml.runtime.script.inside.shared.variables.carried import Variables
 from distroml.runtime.script.inside.shared.variables.frames import (
     Locals,
@@ -29,14 +31,19 @@ def roots():
 
 @pytest.fixture
 def resume(monkeypatch):
-    """Run a script, and resume it after replacing texts. Return its globals, with the ``changed`` settings."""
-    monkeypatch.setattr(log, "sources", object)
+    """Run a script, and resume it after replacing texts. Return its globals, with the ``changed`` settings.
+
+    ``first`` and ``then`` are further globals of the first start and of the later ones.
+    """
+    monkeypatch.setattr(log, "sources", lambda: SimpleNamespace(files={}))
     monkeypatch.setattr(edit, "current", None)
+    monkeypatch.setattr(translation, "moved", {})
 
     def start(text, boundary, **given):
         module, made = ModuleType("__main__"), []
         monkeypatch.setitem(sys.modules, "__main__", module)
         monkeypatch.setattr(settings, "noted", {})
+        monkeypatch.setattr(credentials, "_secrets", {})
         hooks = {
             "begin": lambda: made.append(Variables(roots)),
             "boundary": lambda: boundary(made[0]),
@@ -45,7 +52,10 @@ def resume(monkeypatch):
         exec(compile(text, "train.py", "exec"), vars(module))
         return module
 
-    def run(script, *replacements, files=None, **facts):
+    def present():
+        return Start({settings.key_of(path): value for path, value in settings.noted.items()}, [])
+
+    def run(script, *replacements, first=(), then=(), moved=(), is_edited=True, **facts):
         old = new = dedent(script)
         for before, after in zip(replacements[::2], replacements[1::2], strict=True):
             assert before in new
@@ -56,15 +66,20 @@ def resume(monkeypatch):
             states.append(pickle.dumps(variables.state_dict()))
 
         def load(variables):
-            changed[:] = [path[-1] for path in edit.current.changed_among(settings.noted)]
+            translation.moved.update(moved)
+            if is_edited:
+                found = compare(earlier, present(), trial)
+                changed[:] = [key[-1] for key in found.changed]
+                texts = {"train.py": (old.encode(), new.encode())} if replacements else {}
+                values = earlier.settings, present().settings
+                edit.current = Edit(texts, *values, **{"changed": found.changed} | facts)
             variables.load_state_dict(pickle.loads(states[-1]))
 
-        start(old, save, is_first=True)
-        before = {settings.key_of(path): value for path, value in settings.noted.items()}
-        texts = {"train.py": (old.encode(), new.encode())} if files is None else files
-        edit.current = Edit(texts, [new.encode()], before, **facts)
-        module = start(new, load, is_first=False)
-        module.changed = sorted(changed)
+        lost, earlier = start(old, save, is_first=True, **dict(first)), present()
+        start(new, lambda variables: None, is_first=False, **dict(then))
+        trial = present()
+        module = start(new, load, is_first=False, **dict(then))
+        module.changed, module.lost, module.state = sorted(changed), lost, states[-1]
         return module
 
     return run
@@ -78,88 +93,114 @@ def test_edited_constants_are_found_and_hold_but_values_of_each_start_are_the_st
             def __init__(self, margin):
                 self.margin = margin
         BASE, loss, config = 2, Loss(0.25), {"clip": 1.0, "old": 3, "stamp": time.time()}
-        derived, weights = BASE * 7, torch.tensor([1.0, BASE])
+        derived, weights = BASE / 7, torch.tensor([1.0, BASE])
         began, folder, pid = time.time(), f"runs/{uuid.uuid4().hex}", os.getpid()
-        noise, token = torch.randn(3), random.randrange(10**6)
-        start_epoch = 0 if is_first else 3
+        noise, token = torch.randn(3), random.randrange(10**9)
         KEPT = 5
         begin()
         boundary()
-        if is_first:
-            os.environ["DRAWN"] = repr((began, folder, noise, token, config["stamp"]))
-        drawn, first = repr((began, folder, noise, token, config["stamp"])), os.environ["DRAWN"]
+        drawn = repr((began, folder, noise, token, config["stamp"]))
     """
     edits = (
-        "= 0.5",
-        "= 0.75",
-        "= 2, Loss(0.25)",
-        "= 3, Loss(0.125)",
-        '1.0, "old": 3',
-        '2.0, "new": 4',
+        *("= 0.5", "= 0.75"),
+        *("= 2, Loss(0.25)", "= 3, Loss(0.125)"),
+        *('1.0, "old": 3', '2.0, "new": 4'),
     )
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("DRAWN", "")
-        new = resume(script, *edits, is_confirmed=True)
+    new = resume(script, *edits, is_confirmed=True)
     assert new.changed == ["BASE", "clip", "derived", "margin", "weight", "weights"]
-    assert (new.Loss.weight, new.loss.margin, new.derived) == (0.75, 0.125, 21)
+    assert (new.Loss.weight, new.loss.margin, new.derived) == (0.75, 0.125, 3 / 7)
     assert new.weights.tolist() == [1, 3]
     assert [*new.config.items()][::2] == [("clip", 2.0), ("new", 4)]
-    assert (new.drawn, new.start_epoch) == (new.first, 0)
+    assert new.drawn == new.lost.drawn
 
 
-def test_a_fix_changes_no_setting_although_it_has_the_names_and_numbers_of_some(resume):
+def test_corrected_data_holds_beside_an_unseeded_split_unless_that_has_another_size(resume):
     script = """
-        import random, torch
-        noise, seed, done = torch.randn(3), random.randrange(10**6), 0 if is_first else 1
-        def evaluate(rows):
-            noise = torch.zeros(2)
-            return rows[0]
+        import torch
+        labels, split, held_out = torch.tensor(LABELS), torch.randperm(99), torch.randperm(SIZE)
         begin()
         boundary()
     """
-    fix = "zeros(2)", "ones(2)", "rows[0]", "print(rows, 1, seed=seed, done=done)"
-    assert resume(script, *fix).changed == []
+    first, then = {"LABELS": [1, 2], "SIZE": 50}, {"LABELS": [1, 3], "SIZE": 60}
+    new = resume(script, first=first, then=then, is_confirmed=True)
+    assert (new.labels.tolist(), len(new.held_out)) == ([1, 3], 60)
+    assert new.split.tolist() == new.lost.split.tolist()
 
 
-def test_a_small_number_is_followed_through_arguments_and_results(resume):
+def test_a_value_inside_the_loop_follows_a_change_unless_it_was_computed_from_weights(resume):
     script = """
-        def depth():
-            return 1
-        def train(scale):
-            global result
-            layers, checkpoint = depth(), {"epoch": 0 if is_first else 4}
-            done = checkpoint["epoch"]
-            begin()
+        RATE = 1 / 3
+        def train(rate):
+            count, loss = 2, 0.123456789 if is_first else 2.302585092
             boundary()
-            result = scale, layers, done, {"epoch": done}
-        train(2)
+            return rate, count, loss
+        begin()
+        result = train(RATE)
     """
-    new = resume(script, "return 1", "return 3", "train(2)", "train(4)", "done}", "done + 1}")
-    assert new.changed == ["layers", "scale"]
-    assert new.result[:3] == (4, 3, 0)
+    assert resume(script, "1 / 3", "1 / 7", "2, 0.1", "4, 0.1").result == (1 / 7, 4, 0.123456789)
 
 
-@pytest.mark.parametrize(
-    ("name", "old", "new"),
-    [
-        ("config.yaml", "optimizer:\n  decay: 1\n", "optimizer:\n  decay: 2  # more\n"),
-        ("config.json", '{"decay": 1, "seed": 1}', '{"decay": 2, "seed": 1}'),
-        (edit.ARGUMENTS, "--decay 1", "--decay=2"),
-    ],
-)
-def test_a_changed_configuration_reaches_what_is_computed_from_it(resume, name, old, new):
+def test_a_branch_has_its_own_folders_and_the_split_of_its_origin(resume):
     script = """
-        options = {"decay": 1 if is_first else 2, "seed": 1 if is_first else 9}
-        rate = options["decay"] / 3
+        import torch, uuid
+        folder, split = f"runs/{uuid.uuid4().hex}", torch.randperm(99)
         begin()
         boundary()
     """
-    module = resume(script, files={name: (old.encode(), new.encode())})
-    assert (module.changed, module.rate) == (["decay", "rate"], 2 / 3)
+    new = resume(script, is_branch=True)
+    assert new.folder != new.lost.folder
+    assert new.split.tolist() == new.lost.split.tolist()
+
+
+def test_paths_follow_a_copied_project_wherever_training_has_put_them(resume):
+    script = """
+        import collections, pathlib, types, uuid
+        out = pathlib.Path(ROOT, "out")
+        options = {"run": f"{ROOT}/{uuid.uuid4().hex}", "data": "/old/data", "other": "/older/x"}
+        kept, best = collections.deque(), None
+        begin()
+        if is_first:
+            kept += [types.SimpleNamespace(path=out / str(step)) for step in range(300)]
+            best = (0.5, f"{out}/best.pt")
+        boundary()
+    """
+    facts = {"first": {"ROOT": "/old"}, "then": {"ROOT": "/old/copy"}, "is_edited": False}
+    new = resume(script, moved={"/old": "/old/copy"}, **facts)
+    assert [str(item.path) for item in new.kept] == [f"/old/copy/out/{n}" for n in range(300)]
+    assert (str(new.out), new.best) == ("/old/copy/out", (0.5, "/old/copy/out/best.pt"))
+    run = new.lost.options["run"].replace("/old", "/old/copy")
+    assert new.options == {"run": run, "data": "/old/data", "other": "/older/x"}
+
+
+@pytest.mark.parametrize("is_edited", [False, True])
+def test_a_state_has_no_credentials_and_the_new_ones_hold(resume, monkeypatch, is_edited):
+    script = """
+        import os, sys
+        os.environ["HUB_TOKEN"], sys.argv = SECRETS[0], ["train.py", "--api-key", SECRETS[1]]
+        url, words = f"https://hub/?t={SECRETS[0]}", {"argv": sys.argv[1:]}
+        config = {"db_password": SECRETS[2], "step": 0, "eos_token": "<|endoftext|>"}
+        everything = {**os.environ, "padding": "x" * 9000}
+        begin()
+        if is_first:
+            config["step"], header = 7, f"Bearer {SECRETS[0]}"
+            boundary()
+        else:
+            boundary()
+    """
+    old, now = ([f"made-up-{word}-{n}" for n in range(3)] for word in ("first", "renewed"))
+    monkeypatch.setenv(STATE_SOCKET, "")
+    monkeypatch.setenv("HUB_TOKEN", "")
+    monkeypatch.setattr(sys, "argv", [])
+    new = resume(script, first={"SECRETS": old}, then={"SECRETS": now}, is_edited=is_edited)
+    assert b"made-up" not in new.state
+    assert (new.url, new.header) == (f"https://hub/?t={now[0]}", f"Bearer {now[0]}")
+    assert (new.words["argv"][1], new.everything["HUB_TOKEN"]) == (now[1], now[0])
+    assert new.config == {"db_password": now[2], "step": 7, "eos_token": "<|endoftext|>"}
+    assert new.changed == []
 
 
 def test_the_state_brings_back_nothing_that_an_edit_has_removed_and_spares_what_it_has_added(
-    resume, capfd
+    resume,
 ):
     script = """
         class Meter:
@@ -179,20 +220,18 @@ def test_the_state_brings_back_nothing_that_an_edit_has_removed_and_spares_what_
         boundary()
         if is_first:
             meter.total, stats["loss"], last = 7, 8, add()
-            meter.debug = 1
             boundary()
     """
     new = resume(
         script,
         *("class Meter:\n    LIMIT = 3", "\n\nclass Average:", "Meter()", "Average()"),
         *("OLD, meter", "NEW, meter", '{"loss": 0}', '{"loss": 0, "top1": 0}'),
-        *("value * 2", "value * 3", "    meter.debug = 1\n", ""),
+        *("value * 2", "value * 3"),
     )
     assert not {"OLD", "Meter"} & vars(new).keys()
-    assert (type(new.meter), vars(new.meter)) == (new.Average, {"total": 7})
+    assert (type(new.meter), new.meter.total) == (new.Average, 7)
     assert (new.NEW, new.stats, new.last) == (1, {"loss": 8, "top1": 0}, 1)
     assert (new.scale(1), new.add()) == (3, 2)
-    assert "has no place for the state's 'meter.debug'" in "".join(capfd.readouterr())
 
 
 BODY = """\
@@ -232,8 +271,8 @@ def test_an_extra_rank_keeps_what_depends_on_its_number(resume):
             count = own.random(), shared.random()
             boundary()
     """
-    facts = {"changes_ranks": True, "is_extra_rank": True, "unsteady": {("size",), ("folder",)}}
-    new = resume(script, files={}, is_confirmed=True, **facts)
+    facts = {"changes_ranks": True, "is_extra_rank": True, "unsteady": {("folder",)}}
+    new = resume(script, is_confirmed=True, changed=set(), **facts)
     assert (new.size, new.is_main, new.name, new.folder) == (3, False, "log2", "run2")
     assert new.share.tolist() == [2, 5, 8, 11]
     assert new.own.random() == new.random.Random(2).random()
