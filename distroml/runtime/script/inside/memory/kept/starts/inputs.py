@@ -50,9 +50,9 @@ class Changes(NamedTuple):
     certain: list[str]
     """Data files that only the user can have changed."""
     possible: list[str]
-    """Variables, libraries and tables, which count only if they change a value."""
-    values: list[str]
-    """The new values of these variables."""
+    """Libraries and tables, which are named, and refused only if they change a value."""
+    variables: dict[str, str]
+    """The environment variables that the script uses, with their new values. They count only if they change a value."""
 
 
 def present_start(sources: Sources, state_directory: str | None) -> Start:
@@ -94,17 +94,13 @@ def changes(old: Start, new: Start, sources: Sources) -> Changes:
         )
     ]
     libraries = starts.changed_among(old.libraries, new.libraries)
-    variables = _used_variables(old, new, sources)
     # Other runs append to tables, and the script may do so itself at its end.
     tables = [name for name in data if names.is_log(name)]
     return Changes(
         [name for name in data if name not in tables],
-        [
-            *(f"${name}" for name in variables),
-            *(f"{name} ({old.libraries[name]}, now {new.libraries[name]})" for name in libraries),
-            *tables,
-        ],
-        [sources.environment[name] for name in variables if name in sources.environment],
+        [f"{name} ({old.libraries[name]}, now {new.libraries[name]})" for name in libraries]
+        + tables,
+        {name: sources.environment.get(name, "") for name in _used_variables(old, new, sources)},
     )
 
 

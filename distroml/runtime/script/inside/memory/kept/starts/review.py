@@ -294,34 +294,39 @@ class Review:
     def _compare(self, trial: Start | None, *, may_try: bool) -> Verdict:
         assert self._saved is not None
         assert self._sources is not None
-        old, new, occasion, sources = self._saved.start, self.start, self._occasion, self._sources
+        old, new, occasion = self._saved.start, self.start, self._occasion
         translation.moved.update(starts.moved_folders(old, new))
-        changes = inputs.changes(old, new, sources)
-        if not occasion.is_of_another_run:  # its hosts may have changed, but its command has not
-            changes = inputs.Changes([], [], [])
-        certain = self._everywhere(changes.certain)
-        self._causes |= certain | self._everywhere([*changes.possible, *old.edited])
-        compared = starts.compare(old, new, trial, sources.loaded, changes.values)
-        is_extra_rank = self.edit is not None and self.edit.is_extra_rank
-        doubtful = set() if is_extra_rank else compared.changed | compared.unknown
-        if not (self._causes or occasion.is_confirmed or self.edit):
-            doubtful = starts.suspect_data(old, new, doubtful)
-        if not occasion.is_confirmed and (certain or self._everywhere(doubtful & compared.changed)):
-            doubtful &= compared.changed  # the refusal is sure, and not worth a second start
-        elif may_try and self._peers.agree(bool(doubtful & compared.unknown), any):
+        changes = inputs.Changes([], [], {})
+        if occasion.is_of_another_run:  # within a run, the hosts may change, but not the command
+            changes = inputs.changes(old, new, self._sources)
+        data = self._everywhere(changes.certain)
+        variables = self._everywhere([f"${name}" for name in changes.variables])
+        self._causes |= data | self._everywhere([*changes.possible, *old.edited])
+        differs = bool(self._causes or self.edit or occasion.is_confirmed)
+        compared = starts.compare(old, new, trial, self._sources.loaded, changes.variables.values())
+        if self.edit is not None and self.edit.is_extra_rank:  # it has loaded the part of another
+            compared = starts.Comparison(set(), set(), set(), set())
+        changed = compared.changed | compared.unknown
+        if not (differs or variables):
+            changed = starts.suspect_data(old, new, changed)
+        if not occasion.is_confirmed and (data or self._everywhere(changed & compared.changed)):
+            changed &= compared.changed  # the refusal is sure, and not worth a second start
+        elif may_try and self._everywhere(changed & compared.unknown):
             return Verdict(needs_trial=True)
         self._is_checked = True
-        self._start = new._replace(unsteady=old.unsteady.union(compared.unsteady) - doubtful)
-        is_changed = self._peers.agree(bool(doubtful), any)
-        if not (is_changed or self._causes or self.edit or occasion.is_confirmed or occasion.is_branch):  # fmt: skip
+        self._start = new._replace(unsteady=old.unsteady.union(compared.unsteady) - changed)
+        if has_changed := bool(self._everywhere(changed)):
+            self._causes |= variables
+        if not (differs or has_changed or occasion.is_branch):
             return Verdict()
         found = self.edit or self._begin_edit({})
-        found.before, found.now, found.changed = old.settings, new.settings, doubtful
-        found.unsteady = self._everywhere(() if is_extra_rank else compared.unsteady | compared.stamped)  # fmt: skip
+        found.before, found.now, found.changed = old.settings, new.settings, changed
+        found.unsteady = self._everywhere(compared.unsteady | compared.stamped)
         if occasion.is_confirmed:
-            self._schedules = {key_of(path): Schedule(made) for path, made in schedules.noted.items()}  # fmt: skip
-        elif is_changed or certain:
-            return Verdict(wording.unconfirmed(self._causes, occasion.subject, self._described(doubtful)))  # fmt: skip
+            self._schedules = {key_of(at): Schedule(made) for at, made in schedules.noted.items()}
+        elif has_changed or data:
+            changes_of_values = self._described(changed)
+            return Verdict(wording.unconfirmed(self._causes, occasion.subject, changes_of_values))
         return Verdict()
 
     def _apply_to_optimizers(self, found: Edit) -> list[str]:
