@@ -6,23 +6,16 @@ import threading
 import time
 from pathlib import Path
 
-from msgspec import Struct
-
 from chaos.changes import runs
 from chaos.changes.plans import Plan
+from chaos.files.mutants import Bug
 from chaos.mutants import Verdict
-from chaos.under_test.edits import Edit
 
 
-class Mutant(Struct, frozen=True, kw_only=True):
-    """One rule about continuing that is no longer kept, and how it is to be noticed."""
+class Mutant(Bug, frozen=True, kw_only=True):
+    """A bug in continuing, with the chain that shows it."""
 
-    name: str
-    breaks: str
-    edit: Edit
-    caught_by: str
     plan: Plan
-    short: bool = False
 
 
 def play(mutant: Mutant, folder: Path) -> Verdict:

@@ -7,7 +7,7 @@ import threading
 
 from msgspec.structs import replace
 
-from chaos.changes.plans import Change, Damage, Link, Plan, Setting
+from chaos.changes.plans import Change, Damage, Ending, Link, Plan, Setting
 from chaos.changes.records import Start
 from chaos.changes.site import Site, harm, readable
 from chaos.changes.starts import Launch
@@ -27,10 +27,11 @@ class Play:
         self._starts: list[Start] = []
 
     def run(self) -> list[Start]:
-        """Play until the last run has ended or a start has got nowhere, and return all starts."""
+        """Play until the last run has ended or one has not ended as planned, and return all starts."""
         start = self._start(self._setting)
         for link in self._plan.links:
-            if not start.heard.steps or start.heard.code is None:
+            has_failed = link.ending is Ending.FINISH and start.heard.code != 0
+            if has_failed or start.heard.ending is not link.ending or start.heard.code is None:
                 break
             self._run += 1
             self._setting = replace(self._setting, steps=self._plan.steps_of(self._run))

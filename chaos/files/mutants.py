@@ -14,16 +14,21 @@ from chaos.mutants import Verdict
 from chaos.under_test.edits import Edit, returning
 
 
-class Mutant(Struct, frozen=True, kw_only=True):
-    """One rule about files that is no longer kept, and how it is to be noticed."""
+class Bug(Struct, frozen=True, kw_only=True):
+    """One rule that is no longer kept, and the checker that is to notice it."""
 
     name: str
     breaks: str
     edit: Edit
     caught_by: str
-    plan: Plan
     short: bool = False
     """Belongs to the short set, which ``make test-chaos`` plays."""
+
+
+class Mutant(Bug, frozen=True, kw_only=True):
+    """A bug about files, with the plan that shows it."""
+
+    plan: Plan
 
 
 def play(mutant: Mutant, folder: Path) -> Verdict:
