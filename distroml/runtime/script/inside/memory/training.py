@@ -301,7 +301,7 @@ class Training:
         earlier = partial(trial.read, self._directory, self.seat.rank)
         if (verdict := self._review.check_settings(earlier)).needs_trial:
             if self.agree(trial.write(self._directory, self.seat.rank, self._review.start), all):
-                self._start_again()
+                self._start_again(keeps_files=verdict.may_count_folders)
             verdict = self._review.check_settings(earlier, may_try=False)
         self._refuse(verdict.refusal)
 
@@ -541,11 +541,14 @@ class Training:
         if state and keeper and state.name.run != keeper.terms.run and self._may_refuse and not has_older:  # fmt: skip
             self._refuse(self._review.refusal(problem))
 
-    def _start_again(self) -> NoReturn:
-        """End all ranks at the loop, so that the next start can compare its values with this one's."""
+    def _start_again(self, *, keeps_files: bool) -> NoReturn:
+        """End all ranks at the loop, so that the next start can compare its values with this one's.
+
+        Unless it ``keeps_files``, the setup is undone, since a script may insist that its output folder is new.
+        """
         self.notes.attempts, self.notes.resumed_step = 0, None
         self.write_notes()
-        self._exit(self._peers.barrier, STARTS_AGAIN)
+        self._exit(self._peers.barrier, STARTS_AGAIN, keeps_files=keeps_files)
 
     def _refuse_edit(self, problem: str) -> None:
         """Do what ``refuse_if_edited`` does, on all ranks together."""
@@ -558,8 +561,10 @@ class Training:
             self.say(refusal)
             self._exit(self._peers.barrier)
 
-    def _exit(self, at_last: Callable[[], None], error: str = REFUSES) -> NoReturn:
-        """Exit without training, and leave the kept state as it was. After a refusal, the script's files are too.
+    def _exit(
+        self, at_last: Callable[[], None], error: str = REFUSES, *, keeps_files: bool = False
+    ) -> NoReturn:
+        """Exit without training, and leave the kept state and the script's files as they were. No restart follows a refusal.
 
         An exception would run the script's own handlers, which may save its untrained model over a checkpoint.
         """
@@ -575,7 +580,7 @@ class Training:
             for stream in (sys.stdout, sys.stderr):
                 with suppress(Exception):  # the script may have replaced or closed it
                     stream.flush()
-            if self._files and error == REFUSES:
+            if self._files and not keeps_files:
                 self._files.undo_setup()
             at_last()
         finally:

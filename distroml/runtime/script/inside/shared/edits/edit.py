@@ -55,6 +55,11 @@ class Edit:
     replaced: dict[Path, tuple[Any, Any]] = field(default_factory=dict)
     """The state's and the script's value of each plain variable that has kept the script's, by its key."""
 
+    @property
+    def may_leave_out(self) -> bool:
+        """Whether the script may go on without a variable that does not fit. Only the user's own change excuses that."""
+        return bool(self.texts) or self.is_confirmed or self.keeps_old_values
+
     def is_same_site(self, saved: Lines, now: Lines) -> bool:
         """Return whether two stacks are at the same place, before and after the edit."""
         old, new = self.scripts

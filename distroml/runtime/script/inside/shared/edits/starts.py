@@ -136,6 +136,14 @@ def suspect_data(old: Start, new: Start, keys: Collection[Path]) -> set[Path]:
     }
 
 
+def may_be_counted(old: object, new: object) -> bool:
+    """Return whether two names differ like those of numbered folders, such as ``runs/exp3/weights`` and ``runs/exp4/weights``."""
+    if not (isinstance(old, str) and isinstance(new, str)):
+        return type(old) is type(new) is int and new == old + 1
+    parts = [re.split(r"(?<![\d.])(\d*)(?=/|$)", text) for text in (old, new)]
+    return parts[0][::2] == parts[1][::2]
+
+
 def moved_folders(old: Start, new: Start) -> dict[str, str]:
     """Return the folders of a project that has been moved or copied, each with its new place."""
     if not all(old.folders[:2]):

@@ -107,8 +107,8 @@ class EditedRestoration(Restoration):
         if entry.obstacle:
             return True
         if entry.parts is None and self._logs.get(path) is None and entry.form != "alias":
-            self.differing.append(path)  # only its digest was kept
-            return True
+            self.differing += [path] * self._edit.may_leave_out  # only its digest was kept
+            return self._edit.may_leave_out
         if entry.form == "alias" and isinstance(entry.digest, str):
             return True  # the numbers of the weights shift if a model is added
         return entry.form in ("alias", "shell") and entry.origin == "top"
@@ -168,5 +168,7 @@ class EditedRestoration(Restoration):
             self.left_out.append(path)
 
     def _note_failure(self, path: Path, entry: Entry, error: Exception) -> None:
-        if entry.origin == "training":
+        if not self._edit.may_leave_out:
+            super()._note_failure(path, entry, error)
+        elif entry.origin == "training":
             self._leave_out(path, entry)

@@ -11,6 +11,7 @@ from distroml.runtime.script.inside.shared.edits.stamps import Stamps
 from distroml.runtime.script.inside.shared.edits.starts import (
     Start,
     compare,
+    may_be_counted,
     moved_folders,
     suspect_data,
 )
@@ -90,6 +91,13 @@ def test_a_new_argument_is_the_users_choice_even_if_it_is_a_date():
     assert verdict(0.1, 0.0003, arguments=["--lr", "3e-4"]) == "changed"
     old, new = "runs/2027-01-04", "runs/2027-01-08"
     assert verdict(old, new, arguments=[f"--out={new}"]) == "changed"
+
+
+def test_only_a_number_at_the_end_of_a_name_may_count_folders():
+    assert may_be_counted("runs/exp/weights", "runs/exp2/weights")
+    assert may_be_counted("logs/version_9", "logs/version_10")
+    assert not may_be_counted("runs/lr0.1", "runs/lr0.3")
+    assert not may_be_counted("runs/short", "runs/long")
 
 
 def test_what_is_known_to_be_unsteady_needs_no_second_start_again():

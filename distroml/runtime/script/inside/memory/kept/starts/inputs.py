@@ -49,8 +49,10 @@ class Changes(NamedTuple):
 
     certain: list[str]
     """Data files that only the user can have changed."""
-    possible: list[str]
-    """Libraries and tables, which are named, and refused only if they change a value."""
+    tables: list[str]
+    """Data files to which other runs may append, or the script at its end."""
+    libraries: list[str]
+    """These two are named, and refused only if they change a value."""
     variables: dict[str, str]
     """The environment variables that the script uses, with their new values. They count only if they change a value."""
 
@@ -94,12 +96,11 @@ def changes(old: Start, new: Start, sources: Sources) -> Changes:
         )
     ]
     libraries = starts.changed_among(old.libraries, new.libraries)
-    # Other runs append to tables, and the script may do so itself at its end.
     tables = [name for name in data if names.is_log(name)]
     return Changes(
         [name for name in data if name not in tables],
-        [f"{name} ({old.libraries[name]}, now {new.libraries[name]})" for name in libraries]
-        + tables,
+        tables,
+        [f"{name} ({old.libraries[name]}, now {new.libraries[name]})" for name in libraries],
         {name: sources.environment.get(name, "") for name in _used_variables(old, new, sources)},
     )
 

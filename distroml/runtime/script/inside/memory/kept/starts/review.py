@@ -53,6 +53,8 @@ class Verdict(NamedTuple):
     refusal: str = ""
     needs_trial: bool = False
     """Whether only a second start can tell the user's changes from values that differ in every start."""
+    may_count_folders: bool = False
+    """Whether the script may number its folders, which it shows only if the second start finds those of this one."""
 
 
 def end_setup(state: State) -> None:
@@ -85,6 +87,8 @@ class Review:
         """The start whose values the run has. After a restart from memory, that is an earlier one."""
         self._causes: set[str] = set()
         """The inputs that differ on any rank."""
+        self._drawn: set[str] = set()
+        """The unseeded arrays, if data has changed. Nothing shows whether they were computed from that."""
         self._schedules: dict[Path, Schedule] = {}
         self._modules: Mapping[str, nn.Module] = {}
         self._optimizers: list[Optimizer] = []
@@ -256,6 +260,8 @@ class Review:
         if overridden:
             why = "the run began with others" if found.keeps_old_values else "training had set them"
             self._say(f"the state overrides these new values, since {why}: {wording.listed(overridden)}")  # fmt: skip
+        if self._drawn:
+            self._say(wording.drawn(self._drawn))
         for sentence in rates:
             self._say(sentence)
 
@@ -296,13 +302,15 @@ class Review:
         assert self._sources is not None
         old, new, occasion = self._saved.start, self.start, self._occasion
         translation.moved.update(starts.moved_folders(old, new))
-        changes = inputs.Changes([], [], {})
+        changes = inputs.Changes([], [], [], {})
         if occasion.is_of_another_run:  # within a run, the hosts may change, but not the command
             changes = inputs.changes(old, new, self._sources)
         data = self._everywhere(changes.certain)
         variables = self._everywhere([f"${name}" for name in changes.variables])
-        self._causes |= data | self._everywhere([*changes.possible, *old.edited])
+        self._causes |= data | self._everywhere([*changes.tables, *changes.libraries, *old.edited])
         differs = bool(self._causes or self.edit or occasion.is_confirmed)
+        if occasion.is_confirmed and (self._causes or old.arguments != new.arguments):
+            old = old._replace(unsteady=frozenset())  # the user may have seeded them
         compared = starts.compare(old, new, trial, self._sources.loaded, changes.variables.values())
         if self.edit is not None and self.edit.is_extra_rank:  # it has loaded the part of another
             compared = starts.Comparison(set(), set(), set(), set())
@@ -312,7 +320,8 @@ class Review:
         if not occasion.is_confirmed and (data or self._everywhere(changed & compared.changed)):
             changed &= compared.changed  # the refusal is sure, and not worth a second start
         elif may_try and self._everywhere(changed & compared.unknown):
-            return Verdict(needs_trial=True)
+            is_counted = any(starts.may_be_counted(old.settings[key], new.settings[key]) for key in changed & compared.unknown)  # fmt: skip
+            return Verdict("", True, self._peers.agree(is_counted, any))
         self._is_checked = True
         self._start = new._replace(unsteady=old.unsteady.union(compared.unsteady) - changed)
         if has_changed := bool(self._everywhere(changed)):
@@ -322,6 +331,9 @@ class Review:
         found = self.edit or self._begin_edit({})
         found.before, found.now, found.changed = old.settings, new.settings, changed
         found.unsteady = self._everywhere(compared.unsteady | compared.stamped)
+        if self._everywhere(changes.certain + changes.tables):
+            drawn = (key for key in compared.unsteady if (*key, EXTENT) in new.settings)
+            self._drawn = self._everywhere([f"'{spelled(key)}'" for key in drawn])
         if occasion.is_confirmed:
             self._schedules = {key_of(at): Schedule(made) for at, made in schedules.noted.items()}
         elif has_changed or data:

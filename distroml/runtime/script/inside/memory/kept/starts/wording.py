@@ -51,6 +51,13 @@ def unusable(causes: Collection[str], state: str, problem: str, *, is_confirmed:
     )
 
 
+def drawn(names: Collection[str]) -> str:
+    return (
+        f"these values differ in every start, so they come from the state, and lack any change in the data: {listed(names)}. "
+        "If they are copies of that data, seed what draws them, and confirm that"
+    )
+
+
 def none_usable(place: str) -> str:
     return (
         f"no state in {place} can be used, and the script would train from its beginning over its earlier outputs. "
