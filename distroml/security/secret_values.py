@@ -46,12 +46,12 @@ _IN_URL: Final = re.compile(r"://([^/\s\0]{1,512})@")
 _BEARER: Final = re.compile(r"(?:Bearer|Basic) ((?=[\w.~+/=-]{0,64}[\d=])[\w.~+/=-]{12,})")
 _NAME_END: Final = re.compile(
     r"(?:password|passwd|passphrase|pass|pwd|secrets?|token|key|credentials?|auth|authorization|cookie|jwt|dsn|sig|signature)"
-    r"""(?=["']?(?:=|: | = )| [^\s-])"""
+    r"""(?=["']?(?:=|: | = )|":"| [^\s-])"""
 )
 """The end of what may be a secret's name, in an assignment, a dictionary, a URL's query or a command line."""
 _REVERSED_NAME: Final = re.compile(r"[\w-]*")
 _VALUE: Final = re.compile(
-    r"""(?:["']?(?:=|: | = )|(?P<space> ))(?:b?(?P<quote>["']))?"""
+    r"""(?:["']?(?:=|: | = )|":(?=")|(?P<space> ))(?:b?(?P<quote>["']))?"""
     r"""(?P<value>(?(quote)[^"'\n\0]{1,512}|[^\s"'&,;()\[\]{}\0]{1,512}))"""
 )
 _TOKEN_LIKE: Final = re.compile(r"[\w+/=-]{20,}")

@@ -81,12 +81,18 @@ def check_ranks(line: Line, admitted: Admitted, rank_counts: range) -> None:
 
 
 def check_task(line: Line, environ: Mapping[str, str], directory: Directory, last_run: int) -> None:
-    """Raise ``Ended`` if this task of a job array would take another task's work for its own, unconfirmed."""
+    """Raise ``Ended`` if this task of a job array would take another task's work for its own, unconfirmed.
+
+    Tasks may also be meant to continue each other. If the script's file does not name the index, the ranks decide by its values.
+    """
     folder, task = directory.folder, scheduler.array_task(environ)
     if task is None or line.extra.get("accept_changes"):
         return
     tasks = folder.ledger.tasks(last_run)
-    if tasks and task.number not in tasks and (folder.whole_states() or lease.finish_of(folder.store)):  # fmt: skip
+    if not tasks or task.number in tasks:
+        return
+    is_told_apart = task.variable.encode() in _script_of(line)
+    if lease.finish_of(folder.store) or (is_told_apart and folder.whole_states()):
         raise Ended(
             USAGE_EXIT,
             f"{directory} has the run of {numbered('task', tasks)} of a job array, and this is task {task.number}. Give each task "
@@ -96,10 +102,15 @@ def check_task(line: Line, environ: Mapping[str, str], directory: Directory, las
 
 def finish_for(line: Line) -> Finish:
     """Return what a later command is compared with, once this one has finished."""
-    digest = ""
-    with suppress(OSError), open(line.script, "rb") as file:  # a module has no such file
-        digest = hashlib.file_digest(file, "sha256").hexdigest()
+    text = _script_of(line)
+    digest = hashlib.sha256(text).hexdigest() if text else ""
     return Finish(script=digest, arguments=arguments.of_line(line))
+
+
+def _script_of(line: Line) -> bytes:
+    with suppress(OSError), open(line.script, "rb") as file:  # a module has no such file
+        return file.read()
+    return b""
 
 
 def _create(folder: StateFolder) -> None:

@@ -233,6 +233,7 @@ def test_states_that_came_without_their_runs_do_not_outrank_newer_ones():
 
 @pytest.mark.parametrize("finishes", [False, True])
 def test_a_task_of_an_array_takes_only_its_own_run(finishes):
+    Path("t.py").write_text("seed = os.environ['SLURM_ARRAY_TASK_ID']" * (not finishes))
     train(10, SLURM_ARRAY_TASK_ID="0")
     assert train(20, finishes=finishes, SLURM_ARRAY_TASK_ID="0") == 10
     code, reason = refusal(SLURM_ARRAY_TASK_ID="1")
@@ -240,6 +241,11 @@ def test_a_task_of_an_array_takes_only_its_own_run(finishes):
     assert "task 0 of a job array, and this is task 1" in reason
     assert train(words="--state-dir state --accept-changes t.py", SLURM_ARRAY_TASK_ID="1") == 20
     assert train(SLURM_ARRAY_TASK_ID="1") == 20
+
+
+def test_tasks_that_the_script_does_not_tell_apart_continue_each_other():
+    train(10, SLURM_ARRAY_TASK_ID="0")
+    assert train(SLURM_ARRAY_TASK_ID="1") == 10
 
 
 def test_a_finished_run_is_compared_as_far_as_the_launcher_can():

@@ -67,11 +67,11 @@ class Comparison(NamedTuple):
     """The settings that differ between two starts, by what is known about the cause."""
 
     changed: set[Path]
-    """Those that a second start has shown to be steady, or that have the value of a changed argument or variable."""
+    """The settings that a second start has shown to be steady, or that have the value of a changed argument or variable."""
     unsteady: set[Path]
-    """Those that a second start has shown to differ again, or that the script has taken from its own checkpoint."""
+    """The settings that a second start has shown to differ again, or that the script has taken from its own checkpoint."""
     stamped: set[Path]
-    """Those that have only another time, job or host, or a value from the script's own checkpoint under the same name."""
+    """The settings that have only another time, job or host, or a value from the script's own checkpoint under the same name."""
     unknown: set[Path]
 
 
