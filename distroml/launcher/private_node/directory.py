@@ -140,7 +140,7 @@ def remove(directory: Path) -> None:
             link.unlink()
     if directory.name.startswith(PREFIX):
         for run in directory.glob("node/runs/*"):  # its undo log is in the user's folders
-            rollback.end(segments.Run(str(run)))
+            rollback.end(segments.Run(str(run)), has_failed=not (directory / _SUCCEEDED).exists())
         shutil.rmtree(directory, ignore_errors=True)
 
 

@@ -678,7 +678,7 @@ class Membership:
         manager.folder.finish(
             self._check, whole=chose_the_moment, stopped=stopped, asked_ns=asked_ns
         )
-        manager.discard_undo_log(self._join.rank)
+        manager.discard_undo_log(self._join.rank, has_failed=exit_code != 0)
         self._store_state()
         return self._outcome(stopped=stopped)
 

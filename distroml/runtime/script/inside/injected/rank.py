@@ -39,6 +39,7 @@ from .line import (
     REHEARSES,
     RESTART,
     SANDBOX,
+    STATE_DIR,
     Line,
     is_left_running,
     is_under_torchrun,
@@ -324,6 +325,10 @@ class Rank:
         generation = os.environ.get(FROM_MEMORY)
         if generation and table.UNDO.is_on:  # before the next guard, which empties files
             self._record_changes(int(generation)).begin_setup()
+        if state := os.environ.get(STATE_DIR):
+            from .workdir.external.state_folder import StateFolder
+
+            StateFolder(state).install()
         if self._resume_option is not None and RESTART in os.environ:
             self._guard_unread_saves(directory, self._resume_option)
         if IN_PLACE in os.environ:
@@ -595,6 +600,8 @@ class Rank:
                 now_ns = time.clock_gettime_ns(FILE_CLOCK)
                 self._line.tell("Trains", now_ns, _needs_resume_argument(), _has_framework())
                 launchers.note_rank()
+                if self._recorder is not None and FROM_MEMORY in os.environ:
+                    self._recorder.trains_in_setup()
             if self._is_saving:
                 self._is_saving = False
                 self._line.tell("SaveEnds", time.time_ns())

@@ -222,9 +222,9 @@ class ProcessManager:
         program, why_cold = self.standby.take(launch)
         return program, f"cold start: {why_cold}" if why_cold else "the standby process takes over"
 
-    def discard_undo_log(self, rank: int) -> None:
+    def discard_undo_log(self, rank: int, *, has_failed: bool) -> None:
         """Free the old versions of files that a rank has kept for a resume from memory."""
-        for sentence in rollback.end(self._undo_log, rank):
+        for sentence in rollback.end(self._undo_log, rank, has_failed=has_failed):
             self._say(sentence)
 
     def _repair(self, restart: Restart, unfinished: set[str]) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import TYPE_CHECKING
 
 from distroml.runtime.script.inside.injected.workdir.undo import tallies
@@ -20,10 +20,21 @@ _TWICE = "may get the lines of the repeated steps twice"
 
 
 class Cutter:
-    """One rank's rewinding of logs, given all ranks' tallies at the snapshot and now."""
+    """One rank's rewinding of logs, given all ranks' tallies at the snapshot and now.
 
-    def __init__(self, recorder: Recorder, before: tallies.Tallies, now: tallies.Tallies) -> None:
+    Args:
+        before_cut: gets a log whose end is about to go, and the names of the tallies that have counted that.
+    """
+
+    def __init__(
+        self,
+        recorder: Recorder,
+        before: tallies.Tallies,
+        now: tallies.Tallies,
+        before_cut: Callable[[str, Collection[str]], None] = lambda path, names: None,
+    ) -> None:
         self._recorder, self._before, self._now = recorder, before, now
+        self._before_cut = before_cut
 
     def rewind(
         self,
@@ -31,12 +42,14 @@ class Cutter:
         handles: Mapping[str, Handle],
         ends: Collection[tuple[str, int, bytes]],
         made: Collection[str],
+        is_alone: Callable[[str], bool],
     ) -> Iterator[str]:
         """Bring this rank's logs back to the snapshot, and yield a warning for each that stays as it is.
 
         Args:
             ends: the path, the size and the last bytes of each log on each rank.
             made: the files that the present setup has made. Only those may be replaced with what the snapshot has.
+            is_alone: returns whether a log that is open without ``O_APPEND`` needs no proof that its end is the run's own.
         """
         for end, *_ in saved:
             path = end.path
@@ -45,7 +58,13 @@ class Cutter:
             try:
                 others = [(size, last) for other, size, last in ends if other == path]
                 size = max(end.size, logs.common_size(path, others))
-                warning = self._rewind(end, size, handles.get(path), is_made=path in made)
+                is_made, handle = path in made, handles.get(path)
+                if is_made or is_alone(path) or not self._has_lines_of_others(end, size):
+                    warning = self._rewind(end, size, handle, is_made=is_made)
+                else:
+                    warning = _TWICE
+                    if handle is not None:
+                        handle.resume_at(None, None)
             except Exception as error:  # no log is worth a restart
                 warning = f"could not be continued ({error})"
             if warning:
@@ -63,6 +82,12 @@ class Cutter:
         except OSError as error:
             return [f"{path} could not be put back ({error.strerror})"]
         return []
+
+    def _has_lines_of_others(self, end: End, size: int) -> bool:
+        """Return whether the script's next lines would overwrite some that are not provably its own."""
+        if end.offset != end.size or end.encoder or not os.path.isfile(end.path):
+            return False
+        return not self._is_own(end.path, size, os.path.getsize(end.path))
 
     def _rewind(self, end: End, size: int, handle: Handle | None, *, is_made: bool) -> str:
         path, stays = end.path, []
@@ -92,6 +117,7 @@ class Cutter:
         if is_proven or self._is_own(path, size, end):
             self._recorder.aside.keep_end(path, size, end)
             if os.path.getsize(path) == end > size:
+                self._before_cut(path, tallies.since(self._now, self._before, path))
                 os.truncate(path, size)
         return os.path.getsize(path) <= size
 

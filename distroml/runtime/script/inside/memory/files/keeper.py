@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import atexit
 import os
-import shutil
 import sys
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+import msgspec
+
 from distroml.runtime.control.worker_side.console import say
+from distroml.runtime.script.inside.injected import line
 from distroml.runtime.script.inside.injected.workdir import set_aside
 from distroml.runtime.script.inside.injected.workdir.open_files import moved_path
 from distroml.runtime.script.inside.injected.workdir.save_files import SET_ASIDE
@@ -21,12 +24,16 @@ from distroml.runtime.script.inside.injected.workdir.undo import (
     rollback,
     segments,
     tallies,
+    versions,
 )
+from distroml.runtime.script.inside.injected.workdir.undo.recording.writer import MAX_CHANGED
 from distroml.runtime.script.inside.injected.workdir.undo.rollback import Rollback
 from distroml.runtime.script.inside.injected.workdir.undo.verdicts import Request, save_of
-from distroml.runtime.script.inside.memory.files import logs
+from distroml.runtime.script.inside.memory.files import leftovers, logs
+from distroml.runtime.script.inside.memory.files.continuing import Start, Trained
 from distroml.runtime.script.inside.memory.files.cutting import Cutter
 from distroml.runtime.script.inside.memory.files.logs import Log, RankLogs
+from distroml.runtime.script.inside.memory.files.records import Done, Records
 from distroml.runtime.script.inside.shared.edits.places import Places
 from distroml.runtime.script.inside.shared.variables.changes import adopted_names
 
@@ -35,8 +42,6 @@ if TYPE_CHECKING:
     from distroml.runtime.script.inside.injected.workdir.undo.verdicts import Save, Verdict
 
 MAX_WARNINGS = 32
-MAX_KEPT_RUNS = 4
-"""How many runs' tallies stay in a state directory."""
 Agree = Callable[[Any, Callable[[list[Any]], Any]], Any]
 """``Peers.agree``."""
 
@@ -56,6 +61,16 @@ class Saved(NamedTuple):
     """The current directory."""
     saves: tuple[str, ...] = ()
     """The newest saves that the script had made and not removed."""
+    changed: tuple[str, ...] = ()
+    """The files that training was seen to change, in this start or an earlier one."""
+    trained_ns: tuple[int, int] = (0, 0)
+    """The times at which the run's loop began, and of the snapshot."""
+    spared: tuple[tuple[str, int], ...] = ()
+    """The items of ``Sparing.until_ns``."""
+    done: tuple[Done, ...] = ()
+    """What an earlier run has removed and made in steps that are still to be repeated."""
+    earlier_runs: tuple[str, ...] = ()
+    """The runs that had ended before, so that none of their lines follow the snapshot."""
 
 
 class Facts(NamedTuple):
@@ -71,6 +86,10 @@ class Facts(NamedTuple):
     before: dict[str, dict[int, tallies.Amount]]
     now: dict[str, dict[int, tallies.Amount]]
     """The tallies at the snapshot, and those that the nodes have now."""
+    changed: set[str]
+    first_setups: set[tuple[int, int]]
+    emptied: set[str]
+    """The files that the ranks' present setup has written anew."""
 
 
 class Files:
@@ -81,32 +100,36 @@ class Files:
         self._logs = RankLogs(recorder)
         self._interval = self._taken = 0
         """The numbers of the last attempt at a snapshot, and of the last one that was taken."""
-        self._is_settled = False
-        self._kept_tallies = ""
-        self.trial_generation = 0
-        """The generation of an earlier start that ended at its loop only to be compared with this one, or 0."""
+        self._records, self._done = Records(recorder), list[Done]()
+        self._trained_ns, self._settled = time.time_ns(), 0
 
     def keep_tallies_in(self, state_directory: str) -> None:
-        """Keep the proof of what this run appends to logs beside its states, for a run that continues from one."""
-        self._kept_tallies = top = os.path.join(state_directory, "appends")
-        with self._recorder.unseen(), suppress(OSError):
-            runs = sorted((entry.path for entry in os.scandir(top)), key=os.path.getmtime)
-            for old in runs[:-MAX_KEPT_RUNS]:
-                shutil.rmtree(old, ignore_errors=True)
-        self._recorder.tally.copy_to(os.path.join(top, self._run_id))
+        """Keep the proof of what this run writes beside its states, for a run that continues from one."""
+        self._records.begin(state_directory)
 
     def capture(self) -> Saved:
         """Flush the logs, and begin the interval that a resume from the present snapshot would undo."""
-        recorder = self._recorder
+        recorder, log = self._recorder, self._recorder.log
         self._interval += 1
         with recorder.unseen():
+            self._settle()
             ends, directory = self._logs.capture(), _current_directory()
         recorder.begin_interval(self._interval)
-        moment, tally = (recorder.generation, self._interval), recorder.tally
-        roots = [root for root in recorder.log.roots if root != recorder.run.own_root]
-        removed, saves = list(recorder.log.removed), tuple(recorder.log.saves.copy())
+        self._done = [row for row in self._done if row[1] >= log.step]
         return Saved(
-            moment, ends, tally.name, tally.amounts.copy(), roots, removed, directory, saves
+            moment=(recorder.generation, self._interval),
+            logs=ends,
+            tally=recorder.tally.name,
+            counts=recorder.tally.amounts.copy(),
+            roots=[root for root in log.roots if root != recorder.run.own_root],
+            removed=list(log.removed),
+            directory=directory,
+            saves=tuple(log.saves.copy()),
+            changed=tuple(log.changed.copy()),
+            trained_ns=(self._trained_ns, time.time_ns()),
+            spared=tuple(recorder.sparing.until_ns.copy().items()),
+            done=tuple(self._done),
+            earlier_runs=self._records.earlier_runs,
         )
 
     def after_snapshot(self, *, is_taken: bool, follows_failure: bool) -> None:
@@ -141,7 +164,7 @@ class Files:
     def go_on(self) -> None:
         """Leave the files as they are, since the script goes on without a snapshot."""
         recorder = self._recorder
-        if self._is_settled:
+        if self._settled == recorder.generation:
             return
         recorder.begin_interval(None)
         with recorder.unseen():
@@ -149,83 +172,189 @@ class Files:
             self._discard(self._chosen(roots))
 
     def undo_setup(self) -> None:
-        """Put back what this start has emptied or replaced, since it ends without training. It involves no other rank."""
-        recorder = self._recorder
+        """Leave the files as they were before this start, since it ends without training. It involves no other rank."""
+        recorder, run = self._recorder, self._recorder.run
         with recorder.unseen():
-            self._logs.flush()
+            _, paths, _ = self._logs.flush()
             recorder.vouch_for(logs.Descriptors(recorder.outputs.includes).paths)
             recorder.begin_interval(None)
-            roots = self._chosen(self._roots())
-            undo = Rollback(recorder.run, roots, recorder.aside, self._first_setup)
-            self._say(undo.carry_out(undo.decide(Request())))
+            first, roots = run.first_setup(), self._roots()
+            # Each rank tries to take back the appends, since only the last to flush finds them all explained.
+            appends = Rollback(
+                run, [run.own_root, *roots], recorder.aside, first, is_of_setups=True
+            ).first_appends()
+            undo = Rollback(run, self._chosen(roots), recorder.aside, first, is_of_setups=True)
+            warnings = undo.carry_out(decided := undo.decide(Request()))
+            counted = tallies.read(run.own)
+            own = {name: counted[name] for name in counted if tallies.start_of(name)[1] >= first[0]}
+            leftovers.remove(undo, paths)
+            for path, size in appends.items():
+                Cutter(recorder, {}, own).take_back_appends(path, size)
+            if not warnings:  # the next start writes the same again
+                undone = [path for verdict in decided for path in verdict.wanted]
+                recorder.aside.drop_untold([*undone, *appends])
+            if first[0] == 1:
+                self._records.discard_own()
+            self._say(warnings + self._undo_abandoned_setups())
 
     def roll_back(self, saved: Saved, step: int, places: Places | None = None) -> None:
         """Undo what the lost processes did after the snapshot, and what restarts did before they loaded it.
 
-        The undo log does not reach back to a kept state, so only this start's changes and the logs go back for one.
+        The undo log does not reach back to a kept state, so only this run's setups and the logs go back for one.
 
         Args:
             places: how this start differs from the one that kept the state, or None for a snapshot in memory.
         """
-        recorder, is_from_store = self._recorder, places is not None
-        if is_from_store:
-            saved = saved._replace(moment=self._first_setup, roots=[])
+        recorder, is_kept = self._recorder, places is not None
+        start = Start(places or Places(), recorder.folder, recorder.began_ns)
         with recorder.unseen():
             _, paths, _ = self._logs.flush()
-            descriptors, directory = (
-                logs.Descriptors(recorder.outputs.includes),
-                _current_directory(),
-            )
+            descriptors = logs.Descriptors(recorder.outputs.includes)
             recorder.vouch_for(descriptors.paths)
+            emptied = {path for path, own in recorder.log.written.items() if own.writes}
             recorder.begin_interval(None)
             recorder.hiding.hide(SET_ASIDE)
-            if (
-                is_from_store
-            ):  # the project may be a copy, whose state names the logs of the original
-                own = [
-                    item
-                    for item in saved.logs
-                    if item.end.path in paths or self._is_near(item.end.path)
-                ]
-                saved = saved._replace(logs=own)
-            facts: Facts = self._agree(self._facts(saved, paths, directory), _merged)
-            roots, cutter = self._chosen(facts.roots), Cutter(recorder, facts.before, facts.now)
-            warnings = [warning for root in roots for warning in moves.finish(root)]
-            undo = Rollback(recorder.run, roots, recorder.aside, saved.moment)
-            moved = folders.moves(
-                undo.entries, facts.renames, recorder.generation, _named_paths(recorder.folder)
+            spared, directory = start.spared(dict(saved.spared), saved.saves), _current_directory()
+            warnings = [
+                f"{end.path} also has the lines of the start that the state comes from, and they stay"
+                for end, *_ in saved.logs
+                if end.path in paths and start.is_others(end.path)
+            ]
+            former = {start.translated(item.end.path): item.end.path for item in saved.logs}
+            saved = self._seen_from(start, saved, paths) if is_kept else saved
+            own = self._facts(start, saved, paths, directory)._replace(emptied=emptied)
+            facts: Facts = self._agree(own, _merged)
+            roots, cutter = self._chosen(facts.roots), self._cutter(facts, former)
+            warnings += [warning for root in roots for warning in moves.finish(root)]
+            since = max(facts.first_setups) if is_kept else saved.moment
+            undo = Rollback(recorder.run, roots, recorder.aside, since, is_of_setups=is_kept)
+            trained = Trained(facts.changed, *saved.trained_ns)
+            moved, merged = self._merge_folders(start, undo, facts, trained)
+            changed, unchanged = trained.divide(
+                {path: history[0].change.before for path, history in undo.histories.items()}
             )
-            if moved:
-                folders.merge(
-                    moved, facts.removed, lambda path: not undo.doubt_about(path), recorder.aside
-                )
-                undo.look()
-            warnings += self._undo(undo, facts, cutter)
+            news = {path for path in unchanged & _rewritten(undo) if start.has_news_for(path)}
+            warnings += self._undo(undo, facts, cutter, news)
+            warnings += self._undo_abandoned_setups() if is_kept else []
             tops = {new: old for new, old in moved.items() if _is_renamed(new, old)}
             tops = self._agree(tops, _union)
             warnings += self._follow(tops, descriptors, directory)
             handles, _, _ = self._logs.flush()
-            warnings += cutter.rewind(saved.logs, handles, facts.ends, facts.made)
+            has_proof = self._records.are_kept and any(saved.trained_ns)
+
+            def is_alone(path: str) -> bool:
+                return not is_kept or (path in facts.emptied and not has_proof)
+
+            warnings += cutter.rewind(saved.logs, handles, facts.ends, facts.made, is_alone)
             self._discard(roots)
-            folders.merge(
-                moved, facts.removed, lambda path: False, recorder.aside
-            )  # the root may have been in a new folder
-            done = self._agree(repeats.listed(recorder.run), _union)
-            recorder.calls.repeats = repeats.Repeats(
-                [*done, *((path, step, None) for path in saved.saves)], step
-            )
-        recorder.tally.begin(recorder.generation)
-        recorder.log.removed, recorder.log.saves = (
-            dict.fromkeys(saved.removed),
-            dict.fromkeys(saved.saves),
-        )
-        recorder.log.stepped(step)
+            # The root may have been in a new folder.
+            folders.merge(moved, facts.removed, lambda path: False, recorder.aside)
+            self._go_on_from(saved, step, changed | merged if is_kept else set())
+            self._trained_ns = time.time_ns() if is_kept else saved.trained_ns[0]
+        recorder.sparing.begin(spared)
         warnings += [
             f"{new} stays beside {old}, since it has files that are not provably this start's own"
             for new, old in moved.items()
             if new in tops and os.path.isdir(new)
         ]
         self._say(warnings)
+
+    def _seen_from(self, start: Start, saved: Saved, paths: list[str]) -> Saved:
+        """Return a kept state's files at the paths that they have for this start, without those of another start."""
+
+        def here(path: str) -> str:
+            return path if (new := start.translated(path)) == path else os.path.realpath(new)
+
+        def is_continued(old: str) -> bool:
+            path = here(old)
+            is_written_there = path != old and old in paths
+            is_reached = path in paths or self._is_near(path)
+            return is_reached and not (is_written_there or start.is_others(path))
+
+        journaled = self._records.done_since(saved.trained_ns[1]) if any(saved.trained_ns) else []
+        return saved._replace(
+            logs=[
+                Log(msgspec.structs.replace(end, path=here(end.path)))
+                for end, *_ in saved.logs
+                if is_continued(end.path)
+            ],
+            roots=[],
+            removed=[*map(start.translated, saved.removed)],
+            directory=start.translated(saved.directory),
+            saves=tuple(map(start.translated, saved.saves)),
+            changed=tuple(map(start.translated, saved.changed)),
+            done=tuple(
+                (start.translated(path), *rest) for path, *rest in (*saved.done, *journaled)
+            ),
+        )
+
+    def _cutter(self, facts: Facts, former: dict[str, str]) -> Cutter:
+        """Return the cutter for logs that had the ``former`` paths at the snapshot."""
+
+        def before_cut(path: str, names: Collection[str]) -> None:
+            self._records.take_back({path, former.get(path, path)}, names, facts.before)
+
+        renames = {old: new for new, old in former.items()}
+        before, now = (tallies.renamed(amounts, renames) for amounts in (facts.before, facts.now))
+        return Cutter(self._recorder, before, now, before_cut)
+
+    def _merge_folders(
+        self, start: Start, undo: Rollback, facts: Facts, trained: Trained
+    ) -> tuple[dict[str, str], set[str]]:
+        """Merge the dated paths of the setups into those that they stand for.
+
+        Return these pairs, and those of the older files that training has changed.
+        """
+        recorder = self._recorder
+        named = _named_paths(recorder.folder) | start.places.named
+        moved = folders.moves(undo.entries, facts.renames, recorder.generation, named)
+        made = folders.made_by_setups(undo.entries)
+        moved = {new: old for new, old in moved.items() if old in made or not start.is_others(old)}
+        olds = {
+            old: versions.stamp_of(old)
+            for new, old in moved.items()
+            if made[new] == recorder.generation
+        }
+        changed, unchanged = trained.divide(olds)
+        if moved:
+            outdated = unchanged if start.may_differ else set()
+            folders.merge(
+                moved,
+                facts.removed,
+                lambda path: not undo.doubt_about(path),
+                recorder.aside,
+                outdated,
+            )
+            undo.look()
+        return moved, changed
+
+    def _go_on_from(self, saved: Saved, step: int, changed: set[str]) -> None:
+        """Remember what the snapshot remembered, and let the script repeat the steps whose files have stayed."""
+        recorder, log = self._recorder, self._recorder.log
+        self._done = list(saved.done)
+        recorder.calls.repeats = repeats.Repeats(
+            [
+                *((path, at, versions.decoded(left)) for path, at, left in saved.done),
+                *self._agree(repeats.listed(recorder.run), _union),
+                *((path, step, None) for path in saved.saves),
+            ],
+            step,
+        )
+        recorder.tally.begin(recorder.generation)
+        log.removed, log.saves = dict.fromkeys(saved.removed), dict.fromkeys(saved.saves)
+        log.changed = dict.fromkeys([*self._agree(changed, _union), *saved.changed][:MAX_CHANGED])
+        log.stepped(step)
+
+    def _undo_abandoned_setups(self) -> list[str]:
+        recorder, state = self._recorder, os.environ.get(line.STATE_DIR)
+        return rollback.undo_abandoned_setups(recorder.run, recorder.aside, state) if state else []
+
+    def _settle(self) -> None:
+        """Note that no later start of this run is to undo the setups so far."""
+        if self._settled != (generation := self._recorder.generation):
+            self._settled = generation
+            with suppress(OSError):
+                self._recorder.run.add(segments.SETTLED, [generation])
 
     def _say(self, warnings: list[str]) -> None:
         recorder = self._recorder
@@ -260,33 +389,36 @@ class Files:
             rollback.discard(root)
         recorder.log.discard_before(segments.SETUP + 1)
         recorder.log.made.clear()
-        self._is_settled = True
+        self._settle()
         self._agree(None, _first)
 
-    def _facts(self, saved: Saved, paths: list[str], directory: str) -> Facts:
+    def _facts(self, start: Start, saved: Saved, paths: list[str], directory: str) -> Facts:
         recorder, lost = self._recorder, [item.end.path for item in saved.logs]
         new = [path for path in paths if path not in lost]
         pairs = folders.paired(new, [path for path in lost if path not in paths])
-        pairs += [(directory, saved.directory), *adopted_names]
-        now: dict[str, dict[int, tallies.Amount]] = {}
-        with suppress(OSError):
-            for run in os.scandir(self._kept_tallies) if self._kept_tallies else ():
-                now |= tallies.read(run.path)
+        pairs.append((directory, saved.directory))
+        if start.may_differ:  # a name with another number may be the user's choice
+            pairs = [pair for pair in pairs if len({*map(folders.undated, pair)}) == 1]
+        pairs += adopted_names
+        now = self._records.counted()
         now |= tallies.read(os.path.join(recorder.folder, recorder.run.name, segments.TALLIES))
-        now |= tallies.read(recorder.run.own, saved.moment[0])
+        now |= tallies.read(recorder.run.own, _oldest_generation(saved, self._run_id))
         return Facts(
             roots=self._roots() | set(saved.roots),
             renames={rename for pair in pairs for rename in folders.renames_between(*pair)},
             removed=set(saved.removed),
             ends={(end.path, end.size, end.tail[-logs.LAST_BYTES :]) for end, *_ in saved.logs},
             made=set(recorder.log.made),
-            before={saved.tally: saved.counts},
-            now=now,
+            before={saved.tally: saved.counts} if saved.tally in now else {},
+            now={name: now[name] for name in now if not _is_before(name, saved)},
+            changed={*saved.changed, *saved.removed, *saved.saves, *lost},
+            first_setups={recorder.run.first_setup()},
+            emptied=set(),
         )
 
-    def _undo(self, undo: Rollback, facts: Facts, cutter: Cutter) -> list[str]:
-        decided = self._decide(undo, Request(removed=facts.removed))
-        warnings = undo.carry_out(decided)
+    def _undo(self, undo: Rollback, facts: Facts, cutter: Cutter, news: set[str]) -> list[str]:
+        decided = self._decide(undo, Request(removed=facts.removed, news=news))
+        warnings = undo.carry_out(decided, news)
         known = {path for path, *_ in facts.ends}
         for path, size in undo.first_appends().items():
             if path not in known:
@@ -320,10 +452,6 @@ class Files:
             staying = found
 
     @property
-    def _first_setup(self) -> tuple[int, int]:
-        return self.trial_generation or self._recorder.generation, segments.SETUP
-
-    @property
     def _run_id(self) -> str:
         return os.path.basename(self._recorder.run.directory)
 
@@ -346,6 +474,27 @@ class Files:
             with suppress(Exception):  # it may be closed
                 opened.after_append(file, descriptors.reopened[file.fileno()])
         return warnings
+
+
+def _rewritten(undo: Rollback) -> set[str]:
+    """Return the files that end up as written anew, rather than removed or moved there."""
+    found = set()
+    for path, history in undo.histories.items():
+        kinds = [entry.change.kind for entry in history if entry.change.kind != segments.CONTINUED]
+        if undo.scene.now[path] and kinds[-1:] == [segments.WRITTEN]:
+            found.add(path)
+    return found
+
+
+def _oldest_generation(saved: Saved, run: str) -> int:
+    """Return the first generation of a run whose tallies a snapshot needs."""
+    return tallies.start_of(saved.tally)[1] if saved.tally.startswith(f"{run}-") else 0
+
+
+def _is_before(tally: str, saved: Saved) -> bool:
+    """Return whether the process of a tally had ended before a snapshot."""
+    run, generation = tallies.start_of(tally)
+    return run in saved.earlier_runs or generation < _oldest_generation(saved, run)
 
 
 def _named_paths(folder: str) -> set[str]:

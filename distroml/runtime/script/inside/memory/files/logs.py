@@ -71,6 +71,8 @@ class RankLogs:
             with suppress(Exception):  # the script may have closed or removed it
                 if not stat.S_ISREG((status := os.stat(path)).st_mode):
                     continue
+                if path in handles:
+                    self._recorder.count_appends(handles[path].file, path)
                 end = self._ends.of(path, path, status, handles.get(path), has_tail=True)
                 end = msgspec.structs.replace(end, is_exclusive=are_drained)
                 logs.append(Log(end))

@@ -3,6 +3,8 @@
 Values are compared in full in each step, within a fixed time budget. A more expensive value is compared once it has
 accumulated enough budget, at the start of an epoch, and after a recovery. Cheap indicators, such as a change of length,
 trigger the comparison earlier.
+
+The budget does not hold for a thorough scan, as before a memory snapshot. Those become rarer when they cost more.
 """
 
 from __future__ import annotations
@@ -11,7 +13,7 @@ import marshal
 import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import islice
+from itertools import chain, islice
 from typing import Any
 
 from blake3 import blake3
@@ -34,12 +36,12 @@ BUDGET_US = 2000
 """The time budget per step for comparing the values that cost more than ``CHEAP_US`` each."""
 CHEAP_US = 60
 MAX_STEP_US = 100_000
-"""The cost per step above which a value is no longer tracked.
+"""The cost per step above which a value is tracked only by thorough scans.
 
 Tensors are exempt, because a memory snapshot of them would cost as much.
 """
 MAX_READ_US = 5_000_000
-"""The cost of a single read above which a container is not tracked."""
+"""The cost of a single read above which a container is read only by thorough scans, and only once it is seen to change."""
 BLOCK_US, MAX_BLOCK_ITEMS = 100, 256
 MAX_OUTDATED_FACTOR = 4
 """The ratio of log size to container size at which a container's log is compacted."""
@@ -139,7 +141,8 @@ class WholeReader(Reader):
             return False
         signs, is_tensor = _signs_of(value), issubclass(type(value), Tensor)
         had_sign, self._signs = signs is None or signs != self._signs, signs
-        if self.obstacle == TOO_LARGE and native.is_dense(value) == native.is_large_array(value):
+        is_still_large = native.is_dense(value) == native.is_large_array(value)
+        if self.obstacle == TOO_LARGE and is_still_large and not scan.is_thorough:
             return False
         if not (had_sign or self._is_due(scan) or (scan.begins_epoch and not is_tensor)):
             self.is_verified = False
@@ -154,9 +157,8 @@ class WholeReader(Reader):
         if not has_changed:
             return False
         is_slow = signs is not None and not is_tensor and self._cost_us > MAX_STEP_US
-        if (was_restless or self._changes_unseen) and (
-            is_slow or (self.log and self.log.is_refused)
-        ):
+        is_too_dear = is_slow or (self.log and self.log.is_refused)
+        if (was_restless or self._changes_unseen) and is_too_dear and not scan.is_thorough:
             self._give_up()
             return True
         self.digest, self.obstacle, self.log = digest, obstacle_of(encoded), None
@@ -189,23 +191,30 @@ class ItemsReader(Reader):
         self._empty = Encoded()
         self._length = self._size_bytes = 0
         self._signs: object = None
+        self._first_items: int | None = None
+        """The identity of the items, if there were too many to read before training."""
         self._set: set[Any] = set()
         self._order: list[Any] = []
         """The elements of a set, in the order in which they were found."""
 
     def read(self, value: Any, scan: Scan) -> bool:
         self.is_late, before, length = False, self.digest, members.length_of(value)
-        if self.obstacle == TOO_LARGE and 2 * length > self._length:
+        is_given_up = self.obstacle == TOO_LARGE
+        if is_given_up and 2 * length > self._length and not self._is_needed(value, scan):
             return False
         refer = self._refer(value, scan)
         empty = encode_empty(value, refer)
-        if empty.data != self._empty.data or 2 * length <= self._length:
+        if is_given_up or empty.data != self._empty.data or 2 * length <= self._length:
             self._empty, self._changes_unseen = empty, False
             self._rewrite(value, scan)
         else:
             self._update(value, length, scan)
         self._signs = self._signs_at(value, self._length)
         return self.digest != before
+
+    def _is_needed(self, value: Any, scan: Scan) -> bool:
+        """Return whether to read a container that was given up. One that still has its first items is taken for a dataset."""
+        return scan.is_thorough and self._first_items != _ids_of(self._items(value, 0))
 
     def _update(self, value: Any, length: int, scan: Scan) -> None:
         was_restless, is_refused = self._has_just_changed, self.log and self.log.is_refused
@@ -218,7 +227,8 @@ class ItemsReader(Reader):
             else 0
         )
         holds_tensors = self._size_bytes > self._length * native.LARGE_ARRAY_BYTES
-        if is_refused or (work_us > MAX_STEP_US and not holds_tensors):
+        is_too_dear = is_refused or (work_us > MAX_STEP_US and not holds_tensors)
+        if is_too_dear and not scan.is_thorough:
             self._give_up()
             return
         limit = MAX_OUTDATED_FACTOR * self._size_bytes + native.LARGE_ARRAY_BYTES
@@ -279,12 +289,13 @@ class ItemsReader(Reader):
         self._set, self._order, self.obstacle = set(), [], obstacle_of(self._empty)
         items, log, spent_us = self._items(value, 0), ByteLog(self.name), 0.0
         log.append(marshalled((0, self._empty.data, self._empty.buffers)))
-        self._length, self.is_verified = len(items), True
+        self._length, self.is_verified, self._first_items = len(items), True, None
         for block in self._written(log, 0, items, self._refer(value, scan)):
             if log.size_bytes > scan.kept_bytes:
                 log.parts.clear()
             spent_us += block.cost_us
-            if spent_us > MAX_READ_US:
+            if spent_us > MAX_READ_US and not scan.is_thorough:
+                self._first_items = _ids_of(items) if scan.kept_bytes < math.inf else None
                 self._give_up()
                 return
         self.digest, self.log = log.digest, log if log.parts and not self.obstacle else None
@@ -434,6 +445,12 @@ def _has_new_alias(block: _Block, items: list[Any], scan: Scan) -> bool:
     if not block.is_builtin or type(items[block.start]) not in (list, dict):
         return False
     return not scan.homes.keys().isdisjoint(map(id, items[block.start : block.end]))
+
+
+def _ids_of(items: list[Any]) -> int:
+    """Return a hash of which objects a container holds. The pairs of a mapping are made anew for each read."""
+    parts = chain.from_iterable(item if type(item) is tuple else (item,) for item in items)
+    return hash(tuple(map(id, parts)))
 
 
 def _marshalled_or_none(value: object) -> bytes | None:

@@ -64,15 +64,20 @@ class Aside:
                 return place
         raise PermissionError(0, f"no directory for {SET_ASIDE} is writable", path)
 
-    def reserve(self, path: str, offset: int = 0, place: str = "") -> str:
-        """Return a free name for a version of ``path``, or for its end from ``offset`` on, and list it."""
+    def name_for(self, path: str, kind: str, place: str = "") -> tuple[str, str]:
+        """Return the directory for one kind of what is set aside, and the name of ``path`` in it."""
         place = place or self.place_for(path)
         run_id = self._run.name[len(PREFIX) :]
-        top = os.path.join(place, SET_ASIDE, run_id, f"undone-{self.generation}")
+        top = os.path.join(place, SET_ASIDE, run_id, kind)
         if place == self._run.own:
-            parts = "set-aside", str(self.generation), f"undone-{self._run.node}"
+            name = f"{kind.partition('-')[0]}-{self._run.node}"
+            parts = "set-aside", str(self.generation), name
             top, place = os.path.join(self._run.directory, *parts), self.folder
-        name = top + (path[len(place) :] if set_aside.is_within(path, place) else path)
+        return top, top + (path[len(place) :] if set_aside.is_within(path, place) else path)
+
+    def reserve(self, path: str, offset: int = 0, place: str = "") -> str:
+        """Return a free name for a version of ``path``, or for its end from ``offset`` on, and list it."""
+        top, name = self.name_for(path, f"undone-{self.generation}", place)
         name += f".from-{offset}" * bool(offset)
         known = {kept for kept, _ in self._taken.get(path, ())}
         names = itertools.chain([name], (f"{name}.{number}" for number in itertools.count(1)))
@@ -133,6 +138,13 @@ class Aside:
     def drop_all_repeated(self, *, is_final: bool) -> None:
         for path in list(self._taken):
             self.drop_repeated(path, is_final=is_final)
+
+    def drop_untold(self, paths: Iterable[str]) -> None:
+        """Drop the copies of these paths that have been set aside since the last ``news``."""
+        untold = {kept for copies in self._untold.values() for kept in copies}
+        for path in paths:
+            for kept in untold.intersection(kept for kept, _ in self._taken.get(path, ())):
+                _remove(kept)
 
     def give_way_to(self, path: str) -> bool:
         """Drop the copies of a file that has no room to be written again, and return whether there were any."""

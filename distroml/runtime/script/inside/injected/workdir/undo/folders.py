@@ -22,6 +22,28 @@ if TYPE_CHECKING:
 
 MIN_PART = 3
 """The length from which a string may be a part of a name. Shorter ones must be the whole name."""
+_TIME = re.compile(
+    r"(19|20)\d\d([-_.]?)[01]\d\2[0-3]\d([-_T]?\d{4,6}(?!\d))?|[0-2]\d([-_:.])[0-5]\d\4[0-5]\d"
+    r"|[A-Z][a-z]{2}[0-3]\d(?=_)|(?<!\d)[12]\d{9}(?!\d)|(?<=tfevents\.)[^/]*$"
+)
+"""A date, a time of day, TensorBoard's forms of those, or a Unix time."""
+
+
+def undated(path: str) -> str:
+    """Return a path without the dates and times in it."""
+    return _TIME.sub("#", path)
+
+
+def made_by_setups(entries: Iterable[Entry]) -> dict[str, int]:
+    """Return the paths at which there was nothing before a setup wrote them, each with its generation."""
+    made, known = {}, set()
+    for entry in entries:
+        change = entry.change
+        is_new = change.kind == WRITTEN and change.before is None
+        if entry.is_setup and is_new and (change.path in made or change.path not in known):
+            made[change.path] = entry.segment.generation
+        known.add(change.path)
+    return made
 
 
 def renames_between(own: str, lost: str) -> set[tuple[str, str]]:
@@ -58,10 +80,9 @@ def moves(
         named: the paths on the script's command line. The user has chosen those, so they stand for no other.
     """
     made = {
-        entry.change.path: entry.segment.generation
-        for entry in entries
-        if entry.is_setup and entry.change.kind == WRITTEN and entry.change.before is None
-        if not any(is_within(path, entry.change.path) for path in named)
+        path: number
+        for path, number in made_by_setups(entries).items()
+        if not any(is_within(chosen, path) for chosen in named)
     }
     found: dict[str, str] = {}
     for path in sorted(made, key=len):
@@ -69,11 +90,12 @@ def moves(
             found[path] = other
     # A start that did not come to its snapshot has no variables, but its paths look like this start's.
     shapes = {_shape(new): old for new, old in found.items()}
+    dated = {undated(path): path for path in made if made[path] == generation}
     for path in sorted(made, key=len):
         if made[path] < generation and path not in found:
             other = _counterpart(path, (), found, made)
             if not os.path.lexists(other):
-                other = shapes.get(_shape(path), other)
+                other = shapes.get(_shape(path)) or dated.get(undated(path), other)
             if other not in ("", path):
                 found[path] = other
     return found
@@ -101,11 +123,16 @@ def _counterpart(path: str, renames: Renames, found: dict[str, str], made: Colle
 
 
 def merge(
-    moved: dict[str, str], removed: Collection[str], is_own: Callable[[str], bool], aside: Aside
+    moved: dict[str, str],
+    removed: Collection[str],
+    is_own: Callable[[str], bool],
+    aside: Aside,
+    outdated: Collection[str] = (),
 ) -> None:
     """Remove the new paths of ``moves``, apart from files that are not provably the setup's own.
 
-    A file moves over if the first start has none, and has not ``removed`` it. Otherwise it is set aside.
+    A file moves over if the first start has none, and has not ``removed`` it. Otherwise it is set aside, unless the
+    first start's is ``outdated``.
     """
     for new in sorted(moved, key=len, reverse=True):
         old = moved[new]
@@ -115,6 +142,9 @@ def merge(
                 os.rmdir(new)
             elif not (os.path.lexists(new) and is_own(new)):
                 continue
+            elif old in outdated and not versions.is_contained(new, old):
+                aside.keep(old, old)
+                os.replace(new, old)
             elif os.path.lexists(old) or old in removed:
                 if not versions.is_contained(new, old):
                     aside.keep(new, new)

@@ -6,6 +6,7 @@ import contextlib
 import functools
 import itertools
 import os
+import time
 
 from ... import callers, line
 from ...hooks.table import UNDO
@@ -18,8 +19,9 @@ from .outputs import Outputs
 from .recording.calls import Calls
 from .recording.changes import MAKING, Changes
 from .recording.hiding import Hiding
+from .recording.sparing import Sparing
 from .recording.writer import Writer
-from .segments import SETUP, TALLIES, Run
+from .segments import SETUP, TALLIES, TRAINED, Run
 from .tallies import Tally
 
 TYPE_CHECKING = False
@@ -55,6 +57,8 @@ class Recorder:
         self.log = Writer(self.run, self.aside, self.opened.is_main_thread)
         self.changes = Changes(self.log, self.outputs, self.opened, self.hiding)
         self.calls = Calls(self.log, self._on_event)
+        self.sparing = Sparing(self.aside, self.outputs.includes)
+        self.began_ns = time.clock_gettime_ns(line.FILE_CLOCK)
         self._is_in_crowd = self.changes.crowds.includes
         self._has_linked = False
 
@@ -102,6 +106,11 @@ class Recorder:
     def begin_setup(self) -> None:
         """Record what a restarted script does before it loads its snapshot."""
         self.begin_interval(SETUP)
+
+    def trains_in_setup(self) -> None:
+        """Note that the script has made a step before any marked loop. What it writes may then be more than a setup."""
+        with self.unseen(), contextlib.suppress(OSError):
+            self.run.add(TRAINED, [self.generation])
 
     def outlive(self, generation: int) -> None:
         """Go on in a later generation, as a restarted process would."""

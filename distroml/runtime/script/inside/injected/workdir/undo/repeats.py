@@ -8,27 +8,31 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import json
 import os
 
 from .. import events, save_files
 from ..set_aside import is_within
-from . import versions
-from .segments import MOVED_HERE, REMOVED, WRITTEN
+from . import outputs, versions
+from .segments import MOVED_HERE, REMOVED, WRITTEN, append
 from .versions import DIRECTORY, is_same, stamp_of
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
+    from typing import Any
 
     from ..events import Event
     from .aside import Aside
-    from .segments import Entry, Run
+    from .segments import Change, Entry, Run
     from .versions import Stamp
 
     Done = tuple[str, int, Stamp | None]
     """A path, the step that has changed it, and what that has left there."""
 
-_LIST = "done"
+MAX_JOURNAL_ROWS = 5000
+"""The rows after which a journal begins a second file. The one before that is dropped."""
+_LIST, _SUFFIX = "done", ".done"
 _REMOVING = (events.REMOVE, events.RMDIR, events.REMOVE_TREE)
 
 
@@ -56,6 +60,45 @@ def listed(run: Run) -> set[Done]:
     return {(path, step, versions.decoded(stamp)) for path, step, stamp in run.listed(_LIST)}
 
 
+class Journal:
+    """Lists beside the kept states what one process's training removes and makes, since a later run has no undo log of that."""
+
+    def __init__(self) -> None:
+        self._file, self._rows, self._directory = "", 0, ""
+
+    def begin(self, directory: str, name: str) -> None:
+        self._file = os.path.join(directory, name + _SUFFIX)
+
+    def add(self, change: Change, left: Stamp | None) -> None:
+        """Note what a change has left. Flags are left out, as in ``note``."""
+        path = change.path
+        if not self._file or not (change.before is None or change.kind == REMOVED):
+            return
+        with contextlib.suppress(OSError):
+            if left and not is_within(path, self._directory):
+                self._directory = path if left.kind == DIRECTORY else self._directory
+                if outputs.is_flag(path, os.lstat(path), is_new=True):
+                    return
+            os.makedirs(os.path.dirname(self._file), exist_ok=True)
+            append(self._file, [(change.at_ns, path, change.step, left)])
+            self._rows += 1
+            if not self._rows % MAX_JOURNAL_ROWS:
+                os.replace(self._file, f"{self._file}.old{_SUFFIX}")
+
+
+def journaled(directory: str, since_ns: int) -> list[tuple[int, str, int, Any]]:
+    """Return the time and the fields of ``Done`` for all that the journals in a directory have from a time on."""
+    rows = []
+    for name in os.listdir(directory):
+        if name.endswith(_SUFFIX):
+            with open(os.path.join(directory, name)) as file:
+                for text in file:
+                    with contextlib.suppress(ValueError, TypeError):  # truncated by a crash
+                        at_ns, path, step, left = json.loads(text)
+                        rows += [(at_ns, path, step, left)] * (at_ns >= since_ns)
+    return rows
+
+
 class Repeats:
     """What the lost steps from ``step`` on have done to files, and what is still so."""
 
@@ -73,12 +116,18 @@ class Repeats:
         if error.errno == errno.ENOENT:
             is_moved = kind == events.RENAME and os.path.lexists(path)
             gone = source if is_moved else path * (kind in _REMOVING)
-            is_repeated = gone in self._gone
+            is_repeated = gone in self._gone or (kind != events.REMOVE and self._was_in(gone))
             self._gone.discard(gone)
             return is_repeated
         if error.errno == errno.EEXIST and kind == events.MKDIR:
             return self._made.pop(path, None) == versions.A_DIRECTORY and os.path.isdir(path)
         return False
+
+    def _was_in(self, folder: str) -> bool:
+        """Return whether something that is gone was in a folder, and forget all such paths."""
+        inner = {path for path in self._gone if is_within(path, folder)}
+        self._gone -= inner
+        return bool(inner)
 
     def prepare_command(self, command: Event) -> None:
         """Put an empty file where ``rm`` is about to remove what is gone already, since its failure cannot be mended."""

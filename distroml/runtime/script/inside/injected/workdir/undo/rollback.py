@@ -10,11 +10,12 @@ import itertools
 import os
 import shutil
 import stat
+import time
 
 from ..save_files import may_be_data, names
 from . import moves, outputs, repeats, segments, verdicts, versions
 from .aside import Aside, listing
-from .segments import APPENDED, CROWDED, PREFIX, TALLIES
+from .segments import APPENDED, CROWDED, PREFIX, TALLIES, TRAINED
 from .verdicts import Neighbour, Request, Scene, save_of
 from .versions import FILE, is_same, stamp_of
 
@@ -29,6 +30,8 @@ if TYPE_CHECKING:
 MAX_NEIGHBOURS = 10_000
 """The entries of one folder that are searched for parts of a save that no hook has seen."""
 MAX_INNER_NEIGHBOURS = 64
+TURN_S, _POLL_S = 10.0, 0.05
+"""How long a rank waits while another undoes a setup at the run's end, and how often it looks."""
 _HEAD_BYTES = 4096
 
 
@@ -36,14 +39,25 @@ class Rollback:
     """The changes in some roots of an undo log from a generation's interval on, and the state of their files."""
 
     def __init__(
-        self, run: Run, roots: Iterable[str], aside: Aside, since: tuple[int, int] = (0, 0)
+        self,
+        run: Run,
+        roots: Iterable[str],
+        aside: Aside,
+        since: tuple[int, int] = (0, 0),
+        *,
+        is_of_setups: bool = False,
     ) -> None:
         self._run, self._aside = run, aside
         found = [segment for root in roots for segment in segments.segments_in(root)]
         everything = [entry for segment in found for entry in segment.entries()]
         self._known = {entry.change.path for entry in everything}
         self.entries = sorted(
-            (entry for entry in everything if entry.order[:2] >= since),
+            (
+                entry
+                for entry in everything
+                if entry.order[:2] >= since
+                if entry.is_setup or not is_of_setups
+            ),
             key=lambda entry: entry.order,
         )
         self._incomplete = {segment[1:3] for segment in found if segment.is_incomplete}
@@ -96,8 +110,9 @@ class Rollback:
         interrupted = {*request.interrupted, *map(save_of, self.interrupted())}
         return verdicts.decide(self.entries, self.scene, request._replace(interrupted=interrupted))
 
-    def carry_out(self, decided: list[Verdict]) -> list[str]:
-        """Undo what the verdicts allow, and return a sentence for each kind of thing that stays."""
+    def carry_out(self, decided: list[Verdict], news: Collection[str] = ()) -> list[str]:
+        """Undo what the verdicts on a request with these ``news`` allow. Return a sentence for each kind of thing that stays."""
+        self._keep_replaced(news)
         undone = [entry for verdict in decided for entry in verdict.undone]
         try:
             warnings = self._undo(decided, undone) if undone else []
@@ -108,7 +123,12 @@ class Rollback:
             ]
         with contextlib.suppress(OSError):
             repeats.note(self._run, self.entries, self.scene.flags)
-        staying = [entry for verdict in decided for entry in verdict.staying]
+        staying = [
+            entry
+            for verdict in decided
+            for entry in verdict.staying
+            if entry.change.path not in news
+        ]
         self._rescue(staying + undone * bool(warnings))
         return warnings + _sentences(decided)
 
@@ -151,6 +171,18 @@ class Rollback:
             path, old = entry.change.path, entry.change.before
             is_precious = entry.is_setup or (save_of(entry) in broken and entry.change.is_essential)
             if is_precious and old in self._held and not is_same(old, stamp_of(path)):
+                with contextlib.suppress(OSError):
+                    self._aside.keep(self._held[old], path)
+
+    def rescue_all(self) -> None:
+        """Set aside what the setups have replaced, and leave the files as they are."""
+        self._rescue(self.entries)
+
+    def _keep_replaced(self, paths: Iterable[str]) -> None:
+        """Set aside the versions that these files had before their first changes, unless they have those bytes again."""
+        for path in paths:
+            old = self.histories[path][0].change.before
+            if old in self._held and not versions.is_contained(self._held[old], path):
                 with contextlib.suppress(OSError):
                     self._aside.keep(self._held[old], path)
 
@@ -248,10 +280,32 @@ def discard(root: str) -> None:
     segments.discard_marks(root)
 
 
-def end(run: Run, rank: int | None = None) -> list[str]:
+def undo_abandoned_setups(run: Run, aside: Aside, state: str) -> list[str]:
+    """Put back what earlier runs with this state directory have emptied, if their hosts died in a setup. Return warnings.
+
+    No such run is alive, since this one has the directory. One of all ranks that see a root handles it.
+    """
+    sentences: list[str] = []
+    with contextlib.suppress(OSError), os.scandir(aside.folder) as entries:
+        roots = [entry.path for entry in entries if entry.name.startswith(PREFIX)]
+        for root in sorted(roots, key=os.path.getmtime, reverse=True):
+            found = [] if os.path.basename(root) == run.name else segments.segments_in(root)
+            is_abandoned = found and all(segment.is_for_state(state) for segment in found)
+            if is_abandoned and segments.is_chosen(root, f"{run.name}-{aside.generation}"):
+                sentences += moves.finish(root)
+                undo = Rollback(run, [root], aside)
+                sentences += undo.carry_out(undo.decide(Request()))
+                discard(root)
+    return sentences
+
+
+def end(run: Run, rank: int | None = None, *, has_failed: bool = False) -> list[str]:
     """Remove the segments of this node's processes, or only those of one rank, since the run is over.
 
     Return sentences about the old versions that stay, because the run has ended in the middle of a save.
+
+    Args:
+        has_failed: the script has not come to its end. If it was still in its setup, what that has replaced comes back.
     """
     sentences = []
     for root in run.roots():
@@ -269,6 +323,11 @@ def end(run: Run, rank: int | None = None) -> list[str]:
                 max((segment.generation for segment in own), default=0),
                 is_external=True,
             )
+            if has_failed and any(
+                segment[1:3] >= run.first_setup() and segment.interval == segments.SETUP
+                for segment in own
+            ):
+                sentences += _undo_last_setups(run, root, aside)
             for history in verdicts.histories(
                 entry for segment in own for entry in segment.entries()
             ).values():
@@ -284,6 +343,20 @@ def end(run: Run, rank: int | None = None) -> list[str]:
     if rank is None:
         run.remove_links()
     return sentences
+
+
+def _undo_last_setups(run: Run, root: str, aside: Aside) -> list[str]:
+    ends_s = time.monotonic() + TURN_S
+    while not segments.is_chosen(root, "end") and time.monotonic() < ends_s:
+        time.sleep(_POLL_S)
+    try:
+        undo = Rollback(run, [root], aside, first := run.first_setup(), is_of_setups=True)
+        if max(run.listed(TRAINED), default=0) < first[0]:
+            return undo.carry_out(undo.decide(Request()))
+        undo.rescue_all()
+        return []
+    finally:
+        segments.give_up(root, "end")
 
 
 def _rescue_at_end(last: Entry, aside: Aside) -> None:

@@ -31,7 +31,9 @@ FAILED = "failed"
 SETUP = 0
 """The interval of a restarted script before it has loaded its snapshot."""
 TALLIES = "tallies"
-_CHANGES, _INCOMPLETE, _SEALED = "changes", "incomplete", "sealed"
+SETTLED, TRAINED = "settled", "trained"
+"""The node's lists of the generations whose setup is over, and of those that have trained in their setup."""
+_CHANGES, _INCOMPLETE, _SEALED, _STATE = "changes", "incomplete", "sealed", "state"
 _MAX_ATTEMPTS = 5
 
 
@@ -96,6 +98,10 @@ class Run:
     def add_root(self, root: str) -> None:
         if root not in self.roots():
             self.add("roots", [root])
+
+    def first_setup(self) -> tuple[int, int]:
+        """Return the generation and interval from which no setup has been followed by a rollback or by training."""
+        return max(self.listed(SETTLED), default=0) + 1, SETUP
 
     def link(self, path: str, target: str) -> None:
         """Make a symbolic link that lasts until ``remove_links``."""
@@ -212,6 +218,18 @@ class Segment(NamedTuple):
     def is_incomplete(self) -> bool:
         return os.path.exists(os.path.join(self.path, _INCOMPLETE))
 
+    def note_state(self, place: str) -> None:
+        """Note the state directory that a setup is for. If the host dies, the next run that uses it undoes the setup."""
+        os.makedirs(self.path, exist_ok=True)
+        append(os.path.join(self.path, _STATE), [place])
+
+    def is_for_state(self, place: str) -> bool:
+        with contextlib.suppress(OSError, ValueError), open(
+            os.path.join(self.path, _STATE)
+        ) as file:
+            return bool(json.load(file) == place)
+        return False
+
     def seal(self) -> None:
         """Note that a snapshot has followed, so that a resume may not repeat these changes."""
         with contextlib.suppress(OSError):
@@ -248,6 +266,12 @@ def is_chosen(root: str, task: str) -> bool:
     except OSError:
         return False
     return True
+
+
+def give_up(root: str, task: str) -> None:
+    """Let ``is_chosen`` return True once more."""
+    with contextlib.suppress(OSError):
+        os.rmdir(os.path.join(root, f"{task}.chosen"))
 
 
 def discard_marks(root: str) -> None:

@@ -32,6 +32,8 @@ _MODULUS = 65521
 _SLOT = struct.Struct("qqq")
 """The key of a log, and its amount."""
 _SUFFIX = ".appends"
+_COUNTED = "_distroml_counted"
+"""The attribute of a watched file with the keys that it is counted under."""
 
 
 def key_of(path: str) -> int:
@@ -69,6 +71,36 @@ def explain(end: Amount, appended: Mapping[str, Amount], node: str) -> bool:
     return False
 
 
+def renamed(tallies: Tallies, paths: Mapping[str, str]) -> Tallies:
+    """Return the tallies with the amounts of each of these logs added to those of the path that it has now."""
+    keys, found = {key_of(old): key_of(new) for old, new in paths.items() if old != new}, {}
+    if not keys:
+        return tallies
+    for name, tally in tallies.items():
+        amounts: dict[int, Amount] = {}
+        for old, amount in tally.items():
+            key = keys.get(old, old)
+            amounts[key] = _total([amounts.get(key, (0, 0)), amount])
+        found[name] = amounts
+    return found
+
+
+def start_of(name: str) -> tuple[str, int]:
+    """Return the run and the generation of a tally."""
+    run, generation, *_ = name.rsplit("-", 3)
+    return run, int(generation)
+
+
+def take_back(directory: str, name: str, before: Mapping[int, Amount], path: str) -> None:
+    """Set a dead process's amount for a log back, since those lines are being cut. Others' may later look the same."""
+    tally, key = os.path.join(directory, name + _SUFFIX), key_of(path)
+    with contextlib.suppress(OSError, struct.error), open(tally, "r+b", 0) as file:
+        for slot, (found, *_) in enumerate(_SLOT.iter_unpack(file.read())):
+            if found == key:
+                data = _SLOT.pack(key, *before.get(key, (0, 0)))
+                os.pwrite(file.fileno(), data, slot * _SLOT.size)
+
+
 class Tally:
     """One process's amounts, which are also in a file in the node's ``directory``."""
 
@@ -82,12 +114,16 @@ class Tally:
         self._lock = _thread.RLock()
 
     def begin(self, generation: int) -> None:
-        """Count anew if the process has outlived its generation. The old file stays for the snapshots of that one."""
+        """Count anew after a rollback. If the process has outlived its generation, the old file stays for that one's snapshots."""
         with self._lock:
             if (name := f"{self._run}-{generation}-{self._node}-{self._pid}") != self.name:
                 for descriptor in filter(None, self._descriptors.values()):
                     os.close(descriptor)
                 self.name, self.amounts, self._slots, self._descriptors = name, {}, {}, {}
+            with callers.Unseen():
+                for key in self.amounts:
+                    self.amounts[key] = 0, 0
+                    self._store(key)
 
     def copy_to(self, directory: str) -> None:
         """Keep a second file, in a directory that outlives this node or this run."""
@@ -115,7 +151,8 @@ class Tally:
                     UNDO.safely(self.add, key, view[size or 0 :], -1)
             return size
 
-        if raw is not None and raw is not file:
+        if raw is not None and raw is not file and key not in vars(raw).setdefault(_COUNTED, set()):
+            vars(raw)[_COUNTED].add(key)
             intercept(raw, "write", write)
 
     def add(self, key: int, data: Any, sign: int = 1) -> None:

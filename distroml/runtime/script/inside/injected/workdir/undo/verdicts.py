@@ -75,6 +75,8 @@ class Request(NamedTuple):
     """The saves to undo. Others go with them where they must."""
     staying: Collection[Save] = ()
     """The saves of which a part must stay on another file system."""
+    news: Collection[str] = ()
+    """Files that stay as a setup has written them, since the user has changed what it writes."""
 
 
 class Obstacle(NamedTuple):
@@ -240,7 +242,7 @@ class _Judge:
         for path, first in firsts.items():
             is_part = os.path.dirname(path) in (new if first.change.is_essential else full)
             is_flag = path in new and path in scene.flags and first.change.kind != MOVED_HERE
-            if (is_flag and not is_part) or self._is_cache(first):
+            if (is_flag and not is_part) or self._is_cache(first) or path in request.news:
                 continue
             if not (reason := self._doubt(path, first)):
                 wanted[path] = first.change.before

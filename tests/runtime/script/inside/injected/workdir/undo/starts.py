@@ -6,7 +6,6 @@ import logging
 import os
 import pickle
 import posix
-import shutil
 import sys
 import time
 import traceback
@@ -14,6 +13,7 @@ import warnings
 from pathlib import Path
 from types import SimpleNamespace
 
+from distroml.runtime.script.inside.injected import callers, line
 from distroml.runtime.script.inside.injected.workdir import events
 from distroml.runtime.script.inside.injected.workdir.undo import moves, rollback, segments
 from distroml.runtime.script.inside.injected.workdir.undo.aside import Aside
@@ -34,7 +34,7 @@ class Start:
     def __init__(self, run, generation, kills):
         self._run, self.generation, self._kills = run, generation, kills
         self.variables = SimpleNamespace()
-        self._recorder = self._record() if generation > 1 else None
+        self._recorder = self.record() if generation > 1 else None
         if self._recorder:
             self._recorder.begin_setup()
         if any(isinstance(kill, int) for kill in kills):
@@ -50,7 +50,7 @@ class Start:
             os._exit(KILLED)
 
     def steps(self, count):
-        recorder, first = self._recorder or self._record(), 0
+        recorder, first = self._recorder or self.record(), 0
         files = Files(recorder, lambda value, combine: combine([value]))
         if self._run.state.is_dir():
             files.keep_tallies_in(str(self._run.state))
@@ -58,10 +58,16 @@ class Start:
         if self._run.snapshot.exists():
             first, variables, saved = pickle.loads(self._run.snapshot.read_bytes())
             for name, own in vars(self.variables).items():
-                if isinstance(own, str):
+                if name in self._run.changed:
+                    variables[name] = own
+                elif isinstance(own, str):
                     adopted_names.append((own, variables[name]))
             vars(self.variables).update(variables)
-            files.roll_back(saved, first, Places() if self._run.is_from_store else None)
+            if "refusal" in self._kills:
+                files.undo_setup()
+                os._exit(KILLED)
+            is_kept = not saved.tally.startswith(f"{self._run.node.name}-")
+            files.roll_back(saved, first, self._run.places if is_kept else None)
             self._take(files, first)
             posix.close(posix.open(self._run.directory / "resumed", os.O_CREAT))
             self.may_die("resumed")
@@ -79,11 +85,12 @@ class Start:
 
     def _take(self, files, step):
         draft = self._run.snapshot.with_suffix(".next")
-        draft.write_bytes(pickle.dumps((step, vars(self.variables), files.capture())))
-        draft.replace(self._run.snapshot)
+        with callers.Unseen():
+            draft.write_bytes(pickle.dumps((step, vars(self.variables), files.capture())))
+            draft.replace(self._run.snapshot)
         files.after_snapshot(is_taken=True, follows_failure=False)
 
-    def _record(self):
+    def record(self):
         run = self._run
         recorder = Recorder(str(run.program), str(run.folder), self.generation, is_external=True)
         imports = SimpleNamespace(
@@ -100,17 +107,26 @@ class Run:
     def __init__(self, place, script, every=2, folder=None):
         self._script, self.every, self._generation = script, every, 0
         self.folder, self.directory = folder or place / "folder", place / "run"
-        self.program, self.snapshot = self.directory / "programs/1", self.directory / "snapshot"
+        self.node, self.snapshot = self.directory, self.directory / "snapshot"
         self._output, self._has_failed = self.directory / "output", False
-        self.state, self.is_from_store = place / "state", False
+        self.state, self.places, self.changed = place / "state", Places(), ()
         self.folder.mkdir(parents=True, exist_ok=True)
         self.program.mkdir(parents=True)
 
-    def end_launch(self):
-        """End the run as its launcher does. The next start takes the snapshot for a kept state."""
-        rollback.end(segments.Run(str(self.directory)))
-        shutil.rmtree(self.directory / "keeping", ignore_errors=True)
-        self.is_from_store = True
+    @property
+    def program(self):
+        return self.node / "programs/1"
+
+    def end_launch(self, *changed, cleans_up=True, **places):
+        """End the run as its launcher does. The next start takes the snapshot for a kept state.
+
+        The variables that are named as ``changed`` keep that start's values, and ``places`` are the fields of ``Places``.
+        """
+        if cleans_up:
+            rollback.end(segments.Run(str(self.node)), has_failed=True)
+        self.node = self.directory.with_name(f"run{self._generation}")
+        self.program.mkdir(parents=True)
+        self.places, self.changed = Places(**places), changed
 
     @property
     def has_resumed(self):
@@ -151,7 +167,7 @@ class Run:
     def start(self, *kills):
         """Run the script until it ends, or up to a place or a file operation in ``kills``. Return its exit code."""
         self._generation += 1
-        undo_log = segments.Run(str(self.directory))
+        undo_log = segments.Run(str(self.node))
         undo_log.remove_links()
         aside, roots = (
             Aside(undo_log, str(self.folder), self._generation, is_external=True),
@@ -188,6 +204,7 @@ class Run:
                 os.dup2(output, number)
             sys.stdout = sys.stderr = open(output, "a", buffering=1)  # noqa: SIM115
             os.chdir(self.folder)
+            os.environ[line.STATE_DIR] = str(self.state)
             self._script(Start(self, self._generation, kills))
             logging.shutdown()
             os._exit(0)

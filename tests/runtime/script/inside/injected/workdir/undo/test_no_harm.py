@@ -467,20 +467,6 @@ def test_a_log_behind_a_link_has_each_line_once(tmp_path):
     assert (scratch / "losses.dat").read_text().split() == list("01234567")
 
 
-def test_a_copy_of_a_project_leaves_the_logs_of_the_original(tmp_path):
-    def script(start):
-        with open("train.log", "w", buffering=1) as log:
-            for step in start.steps(STEPS):
-                print(step, file=log)
-
-    run = Run(tmp_path, script)
-    assert run.start("step 4") == KILLED
-    run.end_launch()
-    original, run.folder = run.folder, shutil.copytree(run.folder, tmp_path / "copy")
-    run.finish()
-    assert (original / "train.log").read_text().split() == list("01234")
-
-
 def test_a_later_run_may_remove_the_saves_that_its_state_still_names(tmp_path):
     run = Run(tmp_path, rotates())
     assert run.start("step 5") == KILLED

@@ -13,7 +13,7 @@ from ... import events
 from ...save_files import LARGE_BYTES, unfollowed
 from ...set_aside import is_within
 from .. import versions, watches
-from ..repeats import Repeats
+from ..repeats import Journal, Repeats
 from ..segments import FAILED, REMOVED, SETUP
 from ..versions import stamp_of
 
@@ -39,7 +39,7 @@ class Calls:
 
     def __init__(self, log: Writer, record_again: Callable[[Event], object]) -> None:
         self._log, self._record_again = log, record_again
-        self.repeats = Repeats()
+        self.repeats, self.journal = Repeats(), Journal()
         self._descriptors: dict[int, tuple[os.stat_result, Callable[[str, Stamp], None]]] = {}
         """The files that the script has opened with ``os.open``, each with the report for its operation."""
 
@@ -91,16 +91,20 @@ class Calls:
         return None
 
     def _has_succeeded(self, event: Event, operation: Operation, result: Any) -> None:
-        first = operation.changes[0]
+        first, is_training = operation.changes[0], operation.segment.interval != SETUP
 
         def report(kind: str, stamp: Stamp | None) -> None:
             if kind == watches.CLOSED:
                 self._log.aside.drop_repeated(first.path)
+                if is_training:
+                    self.journal.add(first, stamp)
             operation.report(kind, stamp)
 
         if first.after is not None or first.kind == REMOVED:
             for change in operation.changes:
                 self._log.aside.drop_repeated(change.path)
+                if is_training:
+                    self.journal.add(change, change.after)
         elif event.mode:
             writes = (
                 watches.MAX_STAMPED_IN_SETUP

@@ -120,7 +120,8 @@ class Changes:
             self.appended.add(path)
         if is_new and self._log.interval == SETUP:
             return self._writes(path, may_swap=False)
-        if is_first and is_named_like_a_log(path) and path not in self._log.written:
+        is_log = is_named_like_a_log(path) or self._log.interval == SETUP
+        if is_first and is_log and path not in self._log.written:
             operation = self._log.begin(path)
             self._log.add(
                 operation, APPENDED, path, None if is_new else versions.stamp_from(os.stat(path))
@@ -217,7 +218,7 @@ class Changes:
     def _removes_tree(self, top: str) -> None:
         self._log.tree = top
         self._make_way(top)
-        for inner in _tree_of(top) if self._is_followed(top) else ():
+        for inner in tree_of(top) if self._is_followed(top) else ():
             self._removes(top + inner)
 
     def _renames(self, source: str, target: str) -> Operation | None:
@@ -233,7 +234,7 @@ class Changes:
         if is_flag(target, status, is_new=is_new) and is_flag(source, status, is_new=False):
             return None
         operation, is_output = self._log.begin(target), self._outputs.includes(source)
-        for inner in _tree_of(source):
+        for inner in tree_of(source):
             old, new = source + inner, target + inner
             before, after, own = stamp_of(new), stamp_of(old), self._log.written.get(old)
             size = after.size if after else 0
@@ -291,7 +292,7 @@ def _paths(operation: Operation, kind: int) -> list[str]:
     return [change.path for change in operation.changes if change.kind == kind]
 
 
-def _tree_of(top: str) -> list[str]:
+def tree_of(top: str) -> list[str]:
     """Return the ends of the paths at and below ``top``, beginning with "" for itself."""
     is_directory = stat.S_ISDIR(os.lstat(top).st_mode) if os.path.lexists(top) else False
     walk = os.walk(top) if is_directory else ()

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from ..segments import Run
     from ..versions import Stamp
 
-MAX_REMEMBERED = 256
+MAX_REMEMBERED, MAX_CHANGED = 256, 1024
 MAX_COPIES = 8
 """How often a file that is no save is copied in one interval."""
 BEFORE_THE_SNAPSHOT = -2
@@ -74,6 +74,8 @@ class Writer:
         """The first files that training has removed. A restart's setup may make them again."""
         self.saves: dict[str, None] = {}
         """The newest saves that the script has made and not removed. A variable may name them for a later removal."""
+        self.changed: dict[str, None] = {}
+        """The first files that training has changed and that were there before, so that a setup may have made them."""
         self.tree = ""
         """The directory that the script last began to remove or rename. No root may lie in it."""
         self._segments: set[Segment] = set()
@@ -162,6 +164,9 @@ class Writer:
         operation.segment.add(*operation.changes)
         for change in operation.changes:
             path, own = change.path, self.written.get(change.path)
+            is_changed = change.before is not None and self.interval != SETUP
+            if is_changed and len(self.changed) < MAX_CHANGED:
+                self.changed[path] = None
             if change.kind == REMOVED:
                 self.written.pop(path, None)
             elif change.kind in (WRITTEN, MOVED_HERE):
@@ -220,6 +225,8 @@ class Writer:
         if segment not in self._segments or not os.path.isdir(segment.path):
             segment.create()
             self._segments.add(segment)
+            if self.interval == SETUP and line.STATE_DIR in os.environ:
+                segment.note_state(os.environ[line.STATE_DIR])
         return segment
 
     def _remember_save(self, path: str) -> None:
