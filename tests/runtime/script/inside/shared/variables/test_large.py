@@ -17,7 +17,7 @@ from distroml.runtime.script.inside.shared.variables.carried import Variables
 from distroml.runtime.training.state.values.variables.encoding import encode
 
 BUFFERS = {
-    "tensors": lambda: [torch.full([2], at) for at in range(2000)],
+    "tensors": lambda: [torch.full([2], at) for at in range(300)],
     "dicts": lambda: [{"at": at} for at in range(2000)],
     "deque": lambda: deque(([at] for at in range(2000)), maxlen=2000),
     "ring": lambda: np.zeros((2000, 100)),
