@@ -13,6 +13,8 @@ from distroml.runtime.training.state.values.tensor_bytes import tensor_view
 
 KEPT_VERSIONS = 8
 DIGEST_BYTES = 16
+HUGE_BYTES = 16 * 2**20
+"""The size from which a part is pickled as a tensor, which a snapshot copies once instead of three times."""
 
 Need = Literal["always", "unless shared", "if there is room"]
 """The policy for sending a log. "if there is room" is for values that a replacement process usually recreates."""
@@ -66,8 +68,21 @@ class ByteLog:
             self.append(part)
 
     def __getstate__(self) -> dict[str, Any]:
+        parts = [
+            torch.frombuffer(part, dtype=torch.uint8)
+            if type(part) is bytearray and len(part) >= HUGE_BYTES
+            else part
+            for part in self.parts
+        ]
         # What this process has sent to its holders means nothing to a restart.
-        return vars(self) | {"is_refused": False, "versions": deque(maxlen=KEPT_VERSIONS)}
+        unsent = {"is_refused": False, "versions": deque(maxlen=KEPT_VERSIONS)}
+        return vars(self) | unsent | {"parts": parts}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+        self.parts = [
+            bytearray(tensor_view(part)) if torch.is_tensor(part) else part for part in self.parts
+        ]
 
     @classmethod
     def continuing(cls, version: Version, name: str, need: Need) -> ByteLog:
