@@ -23,6 +23,7 @@ from distroml.runtime.script.inside.injected.line import (
     LAUNCHER,
     LIST_HOOKS,
     RUN_ID,
+    STATE_DIR,
 )
 from distroml.runtime.script.inside.memory.kept import wire
 from distroml.runtime.script.worker.processes.launcher_link import Greeting, LocalRank
@@ -61,7 +62,7 @@ def greeting_for(
     if "state_dir" in line.given:
         common[wire.SOCKET_VARIABLE] = str(host.directory / wire.SOCKET)
     if state_root is not None:
-        common["DISTROML_STATE_DIR"] = str(state_root)
+        common[STATE_DIR] = str(state_root)
     if options.is_alone_in_place(line, host.ranks):
         common[IN_PLACE] = "1"
     if "hooks_off" in line.given:
@@ -74,7 +75,7 @@ def greeting_for(
         common["TORCHELASTIC_TIMER_FILE"] = os.devnull
     program, *words = line.command(python)
     # The socket and the directory may be those of a run around this one.
-    hidden = KEY_VARIABLE, torchrun.VARIABLE, wire.SOCKET_VARIABLE, "DISTROML_STATE_DIR"
+    hidden = KEY_VARIABLE, torchrun.VARIABLE, wire.SOCKET_VARIABLE, STATE_DIR
     of_tasks = host.allotment.variables
     ranks = [
         LocalRank(

@@ -2,12 +2,13 @@
 
 Each call of a function in ``decoding`` is decoded once into an ``Event``. The policies that have subscribed to its kind see
 it before the call, and again after it. A policy cannot raise into the script. One that steers does so through
-the event: it may give the call another function or another first argument, or refuse it with an error.
+the event: it may give the call another function or another first argument, void it, or refuse it with an error.
 
 | policy | what it does | where |
 |---|---|---|
 | wait | holds a standby process before its first side effect | ``standby.fence`` |
 | divert | leads a rehearsal's changes to a shadow | ``standby.sandbox`` |
+| spare | voids a removal of what is not this start's | ``undo.recording.sparing``, ``external.state_folder`` |
 | journal | tells the worker of saves | ``external.journal``, ``saving_threads`` |
 | keep | holds the old version of a file | ``undo``, ``unread_saves``, ``in_place.originals`` |
 

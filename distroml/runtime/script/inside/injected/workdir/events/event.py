@@ -52,6 +52,8 @@ class Event:
     """What a policy that steers passes as the first argument, in place of the script's."""
     error: OSError | None = None
     """The error with which a policy that steers refuses the call."""
+    is_void = False
+    """Whether a policy that steers lets the call return None without effect. No later policy sees the event."""
     result: Any = None
     _resolved = "", ""
 

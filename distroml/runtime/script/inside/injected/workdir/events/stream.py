@@ -191,6 +191,8 @@ def _streamed(function: Function, name: str, decode: Function, takes_paths: bool
                 return function(*arguments, **named)
             event.name, event.function = name, function
             later, may_skip = _before(event)
+            if event.is_void:
+                return None
             if shape and may_skip and not event.flags & os.O_APPEND:
                 _count(shape)
             if event.error is not None:
@@ -252,6 +254,8 @@ def _before(event: Event) -> tuple[list[Any], bool]:
             if subscription.after is not None or subscription.failed is not None:
                 later.append(subscription)
             answer = subscription.before and feature.safely(subscription.before, event)
+            if event.is_void:
+                return [], False
             may_skip &= subscription.samples or answer is SKIP_ALIKE
         if _policies[event.kind] is present:
             break

@@ -6,6 +6,8 @@ Otherwise the directory is left out of the removal where that is possible, and t
 
 from __future__ import annotations
 
+import contextlib
+import json
 import os
 
 from ... import callers, line
@@ -17,10 +19,13 @@ from ..set_aside import is_within
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from typing import NoReturn
+
     from ..events import Event
 
 MISCONFIGURED_EXIT = 78
-"""That of ``model.reports``, after which no restart follows."""
+REFUSES = "it does not continue from its kept state"
+"""These two are those of ``model.reports``, which a script's interpreter may be unable to import."""
 _REMOVALS = (events.REMOVE, events.RMDIR, events.REMOVE_TREE)
 _ADVICE = "Name a --state-dir outside of the folder that the script clears"
 
@@ -47,7 +52,7 @@ class StateFolder:
             if event.kind == events.MKDIR:
                 if (path := unfollowed(event.path)) in self._spared:
                     self._spared.remove(path)
-                    event.function = _nothing
+                    event.is_void = True
             elif top := next(filter(self._concerns, _removed_by(event)), ""):
                 self._meet(event, top)
         return None
@@ -63,9 +68,9 @@ class StateFolder:
                 f"the script is stopped, since clearing {top} would take away the saved state in {self._place}. "
                 f"To continue, move the state. {_ADVICE}. To start over, delete the state."
             )
-            os._exit(MISCONFIGURED_EXIT)  # the script could catch an error, and go on
+            _refuse()
         if can_spare and event.kind != events.REMOVE_TREE:  # the events of a tree's files follow
-            event.function = _nothing
+            event.is_void = True
             self._spared |= {top} if event.kind == events.RMDIR else set()
         if not self._has_warned:
             self._has_warned = True
@@ -82,5 +87,10 @@ def _removed_by(event: Event) -> list[str]:
     return [unfollowed(event.source if event.kind == events.RENAME else event.path)]
 
 
-def _nothing(*_: object, **__: object) -> None:
-    pass
+def _refuse() -> NoReturn:
+    """End the process so that no restart follows. The script could catch an error, and go on."""
+    with contextlib.suppress(KeyError, OSError), open(
+        os.environ["TORCHELASTIC_ERROR_FILE"], "w"
+    ) as file:
+        json.dump({"message": REFUSES}, file)
+    os._exit(MISCONFIGURED_EXIT)

@@ -1,5 +1,6 @@
 """A script that clears its output folder does not take away the state directory in it."""
 
+import json
 import os
 import shutil
 import subprocess
@@ -7,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from distroml.model.reports import MISCONFIGURED_EXIT
+from distroml.model.reports import MISCONFIGURED_EXIT, REFUSES
 from distroml.runtime.script.inside.injected import line
 from distroml.runtime.script.inside.injected.workdir.external.state_folder import StateFolder
 from tests.runtime.script.inside.injected.workdir.undo.starts import Run
@@ -36,6 +37,7 @@ def clearing(place, way, *, continues, restarts=0):
     def script(start):
         os.environ["TORCHELASTIC_RESTART_COUNT"] = str(restarts)
         os.environ.update({line.FROM_MEMORY: "1"} if continues else {})
+        os.environ["TORCHELASTIC_ERROR_FILE"] = str(place / "error.json")
         start.record()
         StateFolder(os.path.abspath("out/state")).install()
         WAYS[way]()
@@ -52,6 +54,7 @@ def clearing(place, way, *, continues, restarts=0):
 def test_a_start_that_would_lose_its_state_is_stopped(tmp_path, way):
     run = clearing(tmp_path, way, continues=True)
     assert run.start() == MISCONFIGURED_EXIT
+    assert json.loads((tmp_path / "error.json").read_text()) == {"message": REFUSES}
     assert RANK_FILE in run.files
     assert "Name a --state-dir outside" in run.said
 

@@ -66,8 +66,7 @@ class Sparing:
     def _steer(self, event: Event) -> None:
         kind = event.kind
         if kind in (events.REMOVE, events.RMDIR, events.REMOVE_TREE):
-            if self._spares(kind, unfollowed(event.path)):
-                event.function = lambda *_, **__: None
+            event.is_void = self._spares(kind, unfollowed(event.path))
         elif kind == events.RENAME:
             self._keep_trees([event.source, event.path])
         elif kind == events.COMMAND:
