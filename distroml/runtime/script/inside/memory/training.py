@@ -314,7 +314,7 @@ class Training:
             time.sleep(REFUSING_S * (self.seat.rank > 0))
             say(f"distroml: {self._review.refusal(problem)}")
 
-        self._exit(say_unless_ended)
+        self._exit(say_unless_ended, is_alone=True)
 
     def drop(self, reason: str, *, is_lost: bool = False) -> None:
         """Free the selected snapshot without loading it. ``reason`` is a predicate, such as "is from another loop".
@@ -562,7 +562,12 @@ class Training:
             self._exit(self._peers.barrier)
 
     def _exit(
-        self, at_last: Callable[[], None], error: str = REFUSES, *, keeps_files: bool = False
+        self,
+        at_last: Callable[[], None],
+        error: str = REFUSES,
+        *,
+        keeps_files: bool = False,
+        is_alone: bool = False,
     ) -> NoReturn:
         """Exit without training, and leave the kept state and the script's files as they were. No restart follows a refusal.
 
@@ -581,7 +586,7 @@ class Training:
                 with suppress(Exception):  # the script may have replaced or closed it
                     stream.flush()
             if self._files and not keeps_files:
-                self._files.undo_setup()
+                self._files.undo_setup(is_alone=is_alone)
             at_last()
         finally:
             os._exit(MISCONFIGURED_EXIT if error == REFUSES else 1)

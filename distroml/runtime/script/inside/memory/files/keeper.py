@@ -171,14 +171,20 @@ class Files:
             roots = self._agree(self._roots(), _union)
             self._discard(self._chosen(roots))
 
-    def undo_setup(self) -> None:
-        """Leave the files as they were before this start, since it ends without training. It involves no other rank."""
+    def undo_setup(self, *, is_alone: bool = False) -> None:
+        """Leave the files as they were before this start, since it ends without training.
+
+        Args:
+            is_alone: the other ranks may not come. What they write later is undone when the run ends.
+        """
         recorder, run = self._recorder, self._recorder.run
         with recorder.unseen():
             _, paths, _ = self._logs.flush()
             recorder.vouch_for(logs.Descriptors(recorder.outputs.includes).paths)
             recorder.begin_interval(None)
             first, roots = run.first_setup(), self._roots()
+            if not is_alone:  # or a rank would flush into a log that has come back
+                paths = list(self._agree(set(paths), _union))
             # Each rank tries to take back the appends, since only the last to flush finds them all explained.
             appends = Rollback(
                 run, [run.own_root, *roots], recorder.aside, first, is_of_setups=True
