@@ -79,7 +79,7 @@ class Trained(NamedTuple):
     """The evidence of which files a run's training has changed."""
 
     paths: Collection[str]
-    """Those in which it was seen to."""
+    """The files that it was seen to change."""
     began_ns: int
     ended_ns: int
     """The beginning of the last start's loop, and the state's moment. These show the work of writers that no hook sees."""

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from ..aside import Aside
 
 OWN, ALWAYS = 0, 2**63
-"""The times for a place in which no file is another start's, and for one in which all are."""
+"""The time for a place without files of another start, and for a place that has only such files."""
 EVERYWHERE = os.sep
 _KINDS = set(events.CHANGES) - {events.LINK, events.MKDIR}
 
