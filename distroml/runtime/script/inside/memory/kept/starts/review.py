@@ -317,9 +317,7 @@ class Review:
         changed = compared.changed | compared.unknown
         if not (differs or variables):
             changed = starts.suspect_data(old, new, changed)
-        if not occasion.is_confirmed and (data or self._everywhere(changed & compared.changed)):
-            changed &= compared.changed  # the refusal is sure, and not worth a second start
-        elif may_try and self._everywhere(changed & compared.unknown):
+        if may_try and self._everywhere(changed & compared.unknown):
             is_counted = any(starts.may_be_counted(old.settings[key], new.settings[key]) for key in changed & compared.unknown)  # fmt: skip
             return Verdict("", True, self._peers.agree(is_counted, any))
         self._is_checked = True
@@ -337,8 +335,9 @@ class Review:
         if occasion.is_confirmed:
             self._schedules = {key_of(at): Schedule(made) for at, made in schedules.noted.items()}
         elif has_changed or data:
-            changes_of_values = self._described(changed)
-            return Verdict(wording.unconfirmed(self._causes, occasion.subject, changes_of_values))
+            if self._drawn:
+                self._say(wording.drawn(self._drawn))
+            return Verdict(wording.unconfirmed(self._causes, occasion.subject, self._described(changed)))  # fmt: skip
         return Verdict()
 
     def _apply_to_optimizers(self, found: Edit) -> list[str]:

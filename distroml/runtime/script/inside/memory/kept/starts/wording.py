@@ -54,7 +54,7 @@ def unusable(causes: Collection[str], state: str, problem: str, *, is_confirmed:
 def drawn(names: Collection[str]) -> str:
     return (
         f"these values differ in every start, so they come from the state, and lack any change in the data: {listed(names)}. "
-        "If they are copies of that data, seed what draws them, and confirm that"
+        "If they are copies of that data, seed what draws them"
     )
 
 
