@@ -17,6 +17,7 @@ from distroml.cli.report.summary import (
 )
 from distroml.cli.report.verdicts import INDENT, verdict_lines, verdict_of, wrapped
 from distroml.model.nodes.names import in_users_words
+from distroml.model.reports import STARTS_AGAIN
 
 if TYPE_CHECKING:
     from distroml.client.types import IncidentView, JobView, TimelineView
@@ -90,6 +91,7 @@ class Story:
         ``outcome`` is as in ``summary_lines``.
         """
         has_failed = bool(job["finished_at"]) and job["status"] != "COMPLETED"
+        incidents = [incident for incident in incidents if not _is_trial(incident)]
         if not incidents and not has_failed:
             return []
         final = final_failure(job, incidents)
@@ -117,7 +119,8 @@ class Story:
         is_recovery = incident["next_generation"] is not None or job["status"] == "RECOVERING"
         if (is_recovery or not is_failure(incident)) and self._is_new("began", incident):
             yield self._beginning(incident)
-        if incident["first_step_at"] is not None and self._is_new("ended", incident):
+        has_ended = incident["first_step_at"] is not None and self._is_new("ended", incident)
+        if has_ended and not _is_trial(incident):
             yield wrapped(_resumption(incident, timeline), self._columns)
 
     def _is_new(self, what: str, incident: IncidentView) -> bool:
@@ -141,6 +144,11 @@ class Story:
 def pointer_to(command: str, columns: int) -> Message:
     """Return the closing line that leads to a run's report."""
     return wrapped(f"'{command}' shows more, and writes a page that you can share", columns)
+
+
+def _is_trial(incident: IncidentView) -> bool:
+    """Return whether an incident is only the second run of a script's setup, which is no failure and repeats no step."""
+    return STARTS_AGAIN in incident["reason"]
 
 
 def _outline(job: JobView) -> tuple[object, ...]:

@@ -125,6 +125,8 @@ def _check_finished(
 ) -> None:
     """Raise ``Ended`` unless the user has asked to train on. The exit code is 0 only if the command seems the same."""
     if line.extra.get("accept_changes") and (found.usable or found.lost):
+        if found.usable and (step := found.usable.name.step) < finish.step:
+            say(f"the run had finished at step {finish.step}, and its last state is of step {step}, so it is extended from there")  # fmt: skip
         return
     state, own = found.usable, finish_for(line)
     for change in _differences(line, host, state, finish, own):

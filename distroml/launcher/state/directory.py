@@ -10,6 +10,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
+from msgspec.structs import replace
+
 from distroml import __version__
 from distroml.cli.report.record.format import StateUse, tag_of
 from distroml.errors import Conflict, DistroMLError
@@ -154,7 +156,7 @@ class StateDirectory:
         _despite_signals(self._writer.wait)
         if has_completed and not self._listener.is_ending:
             try:
-                self._lease.finish(self._finish)
+                self._lease.finish(replace(self._finish, step=self._step))
             except DistroMLError as error:
                 say(f"the end of the run could not be recorded, so the same command would continue it. {error.detail}")  # fmt: skip
         elif self._is_suspect:

@@ -111,7 +111,6 @@ def test_another_variable_and_other_data_are_refused_and_then_hold_beside_an_uns
     assert project.steps(run)[0] == [5, 0.02, [1, 3], *project.first[3:]]
     run = project.run(0)
     assert project.steps(run)[0] == [8, 0.02, [1, 3], *project.first[3:]]
-    assert "once more" not in run.err
     assert len([*project.work.glob("runs/*")]) == 1
 
 

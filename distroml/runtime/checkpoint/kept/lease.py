@@ -71,6 +71,7 @@ class Finish(Struct, frozen=True, kw_only=True):
     script: str = ""
     """A digest of the script's file."""
     arguments: list[str] = []
+    step: int = 0
 
 
 class Lease:

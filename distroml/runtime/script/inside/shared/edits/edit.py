@@ -83,11 +83,15 @@ class Edit:
             or (self.is_extra_rank and key not in self.unsteady)
             or (self.changes_ranks and extent(old) != extent(new))  # a rank's share of something
             or (self.is_branch and type(values[0]) is type(values[1]) is str)
-            or (key not in self.now and self._may_follow_change(path, *values))
+            or (self.is_late(key, values[1]) and self._may_follow_change(path, *values))
         )
         if holds and OPAQUE not in values:
             self.replaced[key] = values
         return holds
+
+    def is_late(self, key: Path, value: object) -> bool:
+        """Return whether a variable has got its value only after the settings were noted, as a Trainer's state does."""
+        return key not in self.now or bool(self.now[key] != value)
 
     def has_added(self, path: Path) -> bool:
         """Return whether only this start's setup has made a key of a dict."""

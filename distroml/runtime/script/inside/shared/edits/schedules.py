@@ -13,7 +13,7 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from distroml.runtime.script.inside.shared.edits import settings
 from distroml.runtime.script.inside.shared.edits.settings import Path
 
-MAX_PREVIEW_STEPS: Final = 200_000
+MAX_PREVIEW_STEPS: Final = 100_000
 _PARTS: Final = "_schedulers"
 _POSITION: Final = "last_epoch"
 
@@ -64,16 +64,18 @@ class Schedule:
         return True
 
     def preview(self) -> list[tuple[int, float]]:
-        """Return the scheduler's present step and two later ones, each with the rate of the first group."""
+        """Return the first group's rate by the scheduler's step: now, at the last change that is in sight, and halfway."""
         scheduler, group = self._scheduler, self.optimizer.param_groups[0]
-        rates = [(position := _position(scheduler), float(group["lr"]))]
+        position, rates = _position(scheduler), [float(group["lr"])]
         end = vars(scheduler).get("T_max") or vars(scheduler).get("total_steps", 1) - 1
-        ahead = min(end - position if end > position else position, MAX_PREVIEW_STEPS)
         with self._tentatively():
-            for count in filter(None, (ahead // 2, ahead - ahead // 2)):
-                self._step(count)
-                rates.append((_position(scheduler), float(group["lr"])))
-        return rates
+            for _ in range(
+                min(end - position if end > position else 3 * position, MAX_PREVIEW_STEPS)
+            ):
+                self._step(1)
+                rates.append(float(group["lr"]))
+        last = max((at for at in range(1, len(rates)) if rates[at] != rates[at - 1]), default=0)
+        return [(position + at, rates[at]) for at in sorted({0, last // 2, last})]
 
     @contextmanager
     def _tentatively(self) -> Iterator[None]:

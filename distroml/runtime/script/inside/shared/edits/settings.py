@@ -53,6 +53,12 @@ def plain(value: Any, depth: int = MAX_NESTING) -> Any:
     return OPAQUE
 
 
+def are_alike(first: object, second: object) -> bool:
+    """Return whether two values are known to be equal, since they are plain, or dicts of plain values."""
+    one, other = (dict(_flattened((), value, MAX_NESTING)) for value in (first, second))
+    return one == other and OPAQUE not in one.values()
+
+
 def extent(value: Any) -> tuple[int, ...] | int | None:
     """Return the shape of an array or a table, the length of a container, or None."""
     info = info_of(type(value))

@@ -9,7 +9,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from distroml.runtime.script.inside.shared.edits import translation
+from distroml.runtime.script.inside.shared.edits import settings, translation
 from distroml.runtime.script.inside.shared.snapshots.addresses import can_take
 from distroml.runtime.script.inside.shared.snapshots.byte_logs import ByteLog
 from distroml.runtime.script.inside.shared.variables import process
@@ -193,7 +193,8 @@ class Restoration:
                 if not (str(path[-1]).startswith("_") or inspect.isroutine(live)):
                     self.differing.append(path)
                 return
-            if (own := self._watch.table.entries.get(path)) and own.origin == "top":
+            own = self._watch.table.entries.get(path)
+            if own and own.origin == "top" and not settings.are_alike(live, value):
                 self.adopted.append(path)
         if not (
             type(live) is type(value) and self._claim(path, live) and _fill(live, value, entry)

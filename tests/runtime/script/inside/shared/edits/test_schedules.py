@@ -11,7 +11,9 @@ KINDS = {
     "cosine": lambda optimizer, steps: of_torch.CosineAnnealingLR(optimizer, steps),
     "stairs": lambda optimizer, steps: of_torch.MultiStepLR(optimizer, [5, steps - 5]),
     "cycle": lambda optimizer, steps: of_torch.OneCycleLR(optimizer, 1.0, steps + 1),
-    "function": lambda optimizer, steps: of_torch.LambdaLR(optimizer, lambda at: 1 - at / steps),
+    "function": lambda optimizer, steps: of_torch.LambdaLR(
+        optimizer, lambda at: max(0, 1 - at / steps)
+    ),
     "warm-up": lambda optimizer, steps: of_torch.SequentialLR(
         optimizer,
         [of_torch.LinearLR(optimizer, total_iters=4), of_torch.CosineAnnealingLR(optimizer, steps)],
@@ -45,10 +47,12 @@ def continued(kind, rate, steps):
 @pytest.mark.parametrize("kind", KINDS)
 def test_the_rates_are_those_of_the_new_schedule_and_the_preview_tells_them(kind):
     scheduler, schedule = continued(kind, 0.03, 40)
-    expected = stepped(made(kind, 0.03, 40), 40)
+    expected = stepped(made(kind, 0.03, 40), 80 if kind != "cycle" else 40)
     assert schedule.renew()
-    assert schedule.preview() == [(step, expected[step - 1][0]) for step in (20, 30, 40)]
-    assert stepped(scheduler, 20) == expected[20:]
+    first, _, last = preview = schedule.preview()
+    assert preview == [(step, expected[step - 1][0]) for step, _ in preview]
+    assert (first[0], last[0]) == (20, {"stairs": 35, "warm-up": 80}.get(kind, 40))
+    assert stepped(scheduler, 20) == expected[20:40]
 
 
 def test_a_schedule_that_ends_before_the_state_leaves_that_as_it_is():

@@ -140,6 +140,17 @@ def test_a_value_inside_the_loop_follows_a_change_unless_it_was_computed_from_we
     assert resume(script, "1 / 3", "1 / 7", "2, 0.1", "4, 0.1").result == (1 / 7, 4, 0.123456789)
 
 
+def test_a_limit_that_a_framework_sets_after_the_loop_has_begun_is_the_new_one(resume):
+    script = """
+        import types
+        progress = types.SimpleNamespace(max_steps=0)
+        begin()
+        progress.max_steps = 100
+        boundary()
+    """
+    assert resume(script, "100", "140", is_confirmed=True).progress.max_steps == 140
+
+
 def test_a_branch_has_its_own_folders_and_the_split_of_its_origin(resume):
     script = """
         import torch, uuid

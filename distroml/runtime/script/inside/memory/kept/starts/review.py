@@ -258,8 +258,7 @@ class Review:
         if taken:
             self._say(f"the script's new values hold: {wording.listed(taken)}")
         if overridden:
-            why = "the run began with others" if found.keeps_old_values else "training had set them"
-            self._say(f"the state overrides these new values, since {why}: {wording.listed(overridden)}")  # fmt: skip
+            self._say(wording.overridden(overridden, is_within_run=found.keeps_old_values))
         if self._drawn:
             self._say(wording.drawn(self._drawn))
         for sentence in rates:
@@ -383,7 +382,8 @@ class Review:
         """Return the variables inside the loop that have kept the script's values."""
         assert self.edit is not None
         found = self.edit
-        return {key for key in found.replaced if key not in found.now and not found.is_branch}
+        late = {key for key, (_, new) in found.replaced.items() if found.is_late(key, new)}
+        return {key for key in late - found.changed if not (found.is_branch and type(found.replaced[key][1]) is str)}  # fmt: skip
 
     def _described(self, keys: Collection[Path]) -> set[str]:
         """Describe some values of all ranks. An extra rank's differ from those that it has loaded in any case."""
@@ -393,7 +393,7 @@ class Review:
         return self._everywhere(
             [
                 wording.change_in(key, found.before[key], found.now[key])
-                if key in found.now
+                if key in found.changed
                 else wording.change_in(key, *found.replaced[key])
                 for key in keys
             ]

@@ -51,6 +51,12 @@ def unusable(causes: Collection[str], state: str, problem: str, *, is_confirmed:
     )
 
 
+def overridden(changes: Collection[str], *, is_within_run: bool) -> str:
+    if is_within_run:
+        return f"the state overrides these new values, since the run began with others: {listed(changes)}"
+    return f"training had changed these, so they come from the state until the script sets them again: {listed(changes)}"
+
+
 def drawn(names: Collection[str]) -> str:
     return (
         f"these values differ in every start, so they come from the state, and lack any change in the data: {listed(names)}. "
