@@ -87,7 +87,7 @@ class StateDirectory:
         self._left_s: float | None = None
         self._requeues = bool(line.extra.get("requeue"))
         self._is_near_deadline = self._has_last_write = self._is_suspect = False
-        self._is_warned = self._is_closing = self._has_said_not_held = False
+        self._is_warned = self._is_closing = self._has_said_not_held = self._is_refused = False
         self._said_step: int | None = None
         origin = Origin(version=__version__, arguments=arguments.of_line(line))
         destination = Destination(folder, lease.number, origin, lease.check)
@@ -132,7 +132,8 @@ class StateDirectory:
 
     def note_failure(self, error: str, step: int) -> None:
         """Record that the run has failed after ``step``, before its ranks are shut down."""
-        if (resumed := self._listener.resumed) is None or error == REFUSES:
+        self._is_refused = error == REFUSES
+        if (resumed := self._listener.resumed) is None or self._is_refused:
             return
         failure = failures.judge(self._failure_before, self._secrets.within(error), step, resumed)
         # Its newest state would push out the one that the next run should try.
@@ -161,7 +162,7 @@ class StateDirectory:
                 say(f"the end of the run could not be recorded, so the same command would continue it. {error.detail}")  # fmt: skip
         elif self._is_suspect:
             say("the state may be the cause, so the same command goes back to an older one if there is any, unless you change the code")  # fmt: skip
-        elif self._listener.node.ranks:
+        elif self._listener.node.ranks and not self._is_refused:
             self._say_what_is_kept()
 
     def close(self) -> None:

@@ -1,5 +1,6 @@
 """Runs that continue with other variables, data, libraries or credentials, or from a copy of their project."""
 
+import json
 import re
 import shutil
 import sqlite3
@@ -62,14 +63,15 @@ class Project(Job):
         )
 
     def steps(self, run):
-        return [eval(line) for line in re.findall(r"step (\[.*)", run.out)]
+        return [json.loads(line) for line in re.findall(r"step (\[.*)", run.out)]
 
     def files(self):
         paths = [*self.work.rglob("*"), *self.state.glob("states/*/*")]
         return {path: path.is_file() and path.read_bytes() for path in paths}
 
-    def is_refused(self, *texts):
-        before, run = self.files(), self.run(1)
+    def is_refused(self, *texts, options=""):
+        before, run = self.files(), self.run(1, options)
+        assert "the same command continues" not in run.err
         assert all(text in run.err for text in texts), run.err
         assert self.files() == before
 
@@ -121,7 +123,8 @@ def test_data_that_native_code_has_read_is_compared_by_its_values(project):
 
 def test_a_state_that_cannot_be_loaded_ends_the_run(project):
     project.library.write_text("__version__, WIDTH = '2.0.0', 2\n")
-    project.is_refused("shapes (1.0, now 2.0.0)", "has changed its shape")
+    project.is_refused("shapes (1.0, now 2.0.0)", "'model.in_features' (1, now 2)")
+    project.is_refused("has changed its shape", options="--accept-changes")
     project.library.write_text("__version__, WIDTH = '1.0', 1\n")
     for file in project.state.glob("states/*/rank-*"):
         file.write_bytes(file.read_bytes()[:-1] + b"?")

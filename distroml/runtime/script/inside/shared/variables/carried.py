@@ -27,7 +27,7 @@ from distroml.runtime.script.inside.shared.variables.entries import (
     Table,
     entries_in,
 )
-from distroml.runtime.script.inside.shared.variables.frames import Locals
+from distroml.runtime.script.inside.shared.variables.frames import Locals, is_bookkeeping
 from distroml.runtime.script.inside.shared.variables.process import Processes
 from distroml.runtime.script.inside.shared.variables.readers import TOO_LARGE
 from distroml.runtime.script.inside.shared.variables.restoring import Restoration
@@ -246,6 +246,8 @@ class Variables:
         for variable in found:
             entry, value = entries.get(variable.path), variable.value
             if not entry or entry.obstacle or entry.form not in ("value", "items", "state"):
+                continue
+            if is_bookkeeping(variable.owner, variable.path[-1]):
                 continue
             with suppress(RuntimeError):
                 if entry.form == "state" and not schedules.note(variable.path, value):

@@ -9,7 +9,7 @@ from distroml.runtime.script.inside.shared.edits import schedules, settings
 from distroml.runtime.script.inside.shared.edits.edit import Edit
 from distroml.runtime.script.inside.shared.edits.settings import key_of, plain
 from distroml.runtime.script.inside.shared.variables.entries import Entry
-from distroml.runtime.script.inside.shared.variables.frames import Locals
+from distroml.runtime.script.inside.shared.variables.frames import Locals, is_bookkeeping
 from distroml.runtime.script.inside.shared.variables.restoring import MISSING, Restoration
 from distroml.runtime.training.state.values.variables.kinds import info_of
 from distroml.runtime.training.state.values.variables.search import Found, Path
@@ -104,7 +104,7 @@ class EditedRestoration(Restoration):
             return False
         if entry.form != "shell" and callable(live):  # the digest of a function has its line
             return True
-        if entry.obstacle:
+        if entry.obstacle or is_bookkeeping(self.values[path[:-1]], path[-1]):
             return True
         if entry.parts is None and self._logs.get(path) is None and entry.form != "alias":
             self.differing += [path] * self._edit.may_leave_out  # only its digest was kept

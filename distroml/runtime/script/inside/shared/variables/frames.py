@@ -94,6 +94,11 @@ class Locals(Scope):
             ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(self._frame), ctypes.c_int(0))
 
 
+def is_bookkeeping(owner: object, key: object) -> bool:
+    """Return whether a member is an attribute of ``Locals`` itself, and no variable of the script."""
+    return type(owner) is Locals and not str(key).isidentifier()
+
+
 def values_in(frame: FrameType, names: Sequence[str]) -> list[object]:
     """Return the values of some variables of a running frame, with None for those that have none."""
     known = _locals_of(frame) if is_function(frame) else frame.f_locals

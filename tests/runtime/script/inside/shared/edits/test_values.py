@@ -114,6 +114,16 @@ def test_edited_constants_are_found_and_hold_but_values_of_each_start_are_the_st
     assert new.drawn == new.lost.drawn
 
 
+def test_a_new_local_variable_changes_no_setting(resume):
+    script = """
+        def main():
+            begin()
+            boundary()
+        main()
+    """
+    assert resume(script, "    begin()", "    unused = 1\n    begin()").changed == []
+
+
 def test_corrected_data_holds_beside_an_unseeded_split_unless_that_has_another_size(resume):
     script = """
         import torch
