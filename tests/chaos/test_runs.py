@@ -62,3 +62,8 @@ def test_no_ending_loses_the_work(chaos):
 @pytest.mark.frameworks
 def test_no_file_comes_to_harm(chaos):
     assert chaos(f"files --seed {FILES_SEEDS}") == 0
+
+
+def test_a_continued_run_does_what_its_command_says(chaos):
+    """Seed 18 continues a copy with a renewed token, a state that lacks its packs, and rates from all three sources."""
+    assert chaos("changes --seed 18") == 0
