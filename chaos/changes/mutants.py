@@ -10,7 +10,7 @@ from chaos.changes import runs
 from chaos.changes.plans import Change, Ending, Link, Plan, Script
 from chaos.files.mutants import Bug
 from chaos.mutants import Verdict
-from chaos.under_test.edits import returning
+from chaos.under_test.edits import Edit, returning
 
 
 class Mutant(Bug, frozen=True, kw_only=True):
@@ -54,11 +54,15 @@ MUTANTS = (
         plan=_chain(Change.DATA, confirms=True),
     ),
     Mutant(
-        name="token-is-a-change",
-        breaks="a renewed token counts as a changed value",
-        edit=returning(f"{_EDITS}.credentials", "_add", "None"),
+        name="requeue-is-a-change",
+        breaks="another job id counts as a changed value",
+        edit=Edit(
+            f"distroml.{_INSIDE}.memory.kept.starts.inputs",
+            "def present_start(",
+            "_JOB_NAMES = re.compile('')\ndef present_start(",
+        ),
         caught_by="continues",
-        plan=_chain(Change.TOKEN),
+        plan=_chain(Change.JOB),
     ),
     Mutant(
         name="token-stored",
@@ -70,7 +74,11 @@ MUTANTS = (
     Mutant(
         name="signal-saves-no-step",
         breaks="a signal saves the last snapshot instead of the present step",
-        edit=returning("runtime.script.worker.memory.listener", "ask", "False", is_method=True),
+        edit=Edit(
+            f"distroml.{_INSIDE}.memory.kept.keeping",
+            "if self._quiet_until_s is None and not is_late:",
+            "if False:",
+        ),
         caught_by="work_kept",
         plan=_chain(),
     ),
