@@ -54,15 +54,15 @@ MUTANTS = (
         plan=_chain(Change.DATA, confirms=True),
     ),
     Mutant(
-        name="requeue-is-a-change",
-        breaks="another job id counts as a changed value",
+        name="library-asked-about",
+        breaks="a new version of a library is refused, although no value has changed",
         edit=Edit(
-            f"distroml.{_INSIDE}.memory.kept.starts.inputs",
-            "def present_start(",
-            "_JOB_NAMES = re.compile('')\ndef present_start(",
+            f"distroml.{_INSIDE}.memory.kept.starts.review",
+            "self._everywhere(changes.certain)",
+            "self._everywhere([*changes.certain, *changes.libraries])",
         ),
         caught_by="continues",
-        plan=_chain(Change.JOB),
+        plan=_chain(Change.LIBRARY),
     ),
     Mutant(
         name="token-stored",
