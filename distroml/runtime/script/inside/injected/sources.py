@@ -195,8 +195,10 @@ class Sources:
     def _has_loaded(self, event: Event) -> None:
         waiting = [("", event.result)]
         for name, value in waiting:
-            if type(value) in (int, float):
-                self.loaded.add((name, value))
+            if type(value) is int or issubclass(type(value), float):
+                self.loaded.add((name, value if type(value) is int else float(value)))
+            elif type(value).__name__ == "Tensor" and not value.ndim and value.device.type == "cpu":
+                self.loaded.add((name, value.item()))
             elif issubclass(type(value), dict) and len(waiting) < MAX_LOADED_VALUES:
                 waiting += [item for item in dict.items(value) if type(item[0]) is str]
             elif type(value) is list and len(waiting) < MAX_LOADED_VALUES:

@@ -197,6 +197,11 @@ class Training:
         return self._keeping is not None
 
     @property
+    def is_branch(self) -> bool:
+        """Whether the snapshot to resume from is a copy of another run's state, so that this run needs its own folders."""
+        return self._review.is_branch
+
+    @property
     def follows_failure(self) -> bool:
         """Whether the snapshot before the last has turned out incomplete, so that a still older one is kept."""
         return self._snapshots.follows_failure

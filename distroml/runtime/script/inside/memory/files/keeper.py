@@ -40,6 +40,7 @@ from distroml.runtime.script.inside.shared.variables.changes import adopted_name
 if TYPE_CHECKING:
     from distroml.runtime.script.inside.injected.workdir.undo.recorder import Recorder
     from distroml.runtime.script.inside.injected.workdir.undo.verdicts import Save, Verdict
+    from distroml.runtime.script.inside.shared.logs.ends import End
 
 MAX_WARNINGS = 32
 Agree = Callable[[Any, Callable[[list[Any]], Any]], Any]
@@ -271,6 +272,15 @@ class Files:
         def here(path: str) -> str:
             return path if (new := start.translated(path)) == path else os.path.realpath(new)
 
+        beside = {folders.undated(os.path.dirname(path)) for path in paths}
+
+        def is_left(end: End) -> bool:
+            """Return whether the setup had opened a log in a folder in which this start has none."""
+            folder = os.path.dirname(here(end.path))
+            is_adopted = any(os.path.basename(lost) in folder for _, lost in adopted_names)
+            is_of_setup = end.is_open or "tfevents" in os.path.basename(end.path)
+            return is_of_setup and not (folders.undated(folder) in beside or is_adopted)
+
         def is_continued(old: str) -> bool:
             path = here(old)
             is_written_there = path != old and old in paths
@@ -282,7 +292,7 @@ class Files:
             logs=[
                 Log(msgspec.structs.replace(end, path=here(end.path)))
                 for end, *_ in saved.logs
-                if is_continued(end.path)
+                if is_continued(end.path) and not (start.may_differ and is_left(end))
             ],
             roots=[],
             removed=[*map(start.translated, saved.removed)],

@@ -61,4 +61,7 @@ def recover(training: Training) -> Place | None:
     """Select the snapshot to resume from, unless the script is about to load a later save of its own."""
     training.verifier.watch_loaders()
     training.recover(training.agree(steps.own_save(), min) if training.keeps_state else 0)
-    return None if training.label is None else Place(*training.position())
+    if training.label is None:
+        return None
+    place = Place(*training.position())
+    return place._replace(decisions=[]) if training.is_branch else place

@@ -136,6 +136,13 @@ def is_same_site(saved: Lines, now: Lines) -> bool:
     return [frame[1:] for frame in saved] == [frame[1:] for frame in now]
 
 
+def holds_new(name: str) -> bool:
+    """Return whether the user has changed a setting of this name, and the new value is to hold."""
+    if current is None or current.keeps_old_values:
+        return False
+    return any(key[-1] == name for key in current.changed)
+
+
 def is_extra_rank() -> bool:
     """Return whether this rank is about to load the part of another."""
     return current is not None and current.is_extra_rank

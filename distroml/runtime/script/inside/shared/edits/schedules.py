@@ -12,6 +12,7 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from distroml.runtime.script.inside.shared.edits import settings
 from distroml.runtime.script.inside.shared.edits.settings import Path
+from distroml.runtime.training.state.values.variables.kinds import info_of
 
 MAX_PREVIEW_STEPS: Final = 100_000
 _PARTS: Final = "_schedulers"
@@ -23,11 +24,11 @@ noted: dict[Path, Any] = {}
 
 def note(path: Path, value: object) -> bool:
     """Note a scheduler and its settings, and return whether ``value`` is one, or wraps one as Accelerate does."""
-    is_wrapper = type(value).__name__ == "AcceleratedScheduler"
+    is_wrapper = info_of(type(value)).name.endswith("AcceleratedScheduler")
     scheduler = vars(value).get("scheduler") if is_wrapper else value
     if not issubclass(type(scheduler), LRScheduler) or isinstance(scheduler, ReduceLROnPlateau):
         return False
-    if not any(scheduler is known for known in noted.values()):
+    if "optimizer" in vars(scheduler) and not any(scheduler is known for known in noted.values()):
         noted[path] = scheduler
         settings.note(path, _settings_of(scheduler))
     return True

@@ -21,13 +21,12 @@ from distroml.runtime.script.inside.shared.edits.translation import moved_text
 MIN_GIVEN_CHARACTERS: Final = 6
 _TOKEN: Final = re.compile(r"[A-Za-z]{3,}(?=\d+(?![^\W_]))|[^\W_]+|.", re.DOTALL)
 """Matches a word, a random name, a separator, or the word or the number in ``exp12``."""
-_INITIAL_VALUES: Final = (None, 0, 1, -1, math.inf, -math.inf)
-"""What a counter or a best loss is before a checkpoint is loaded."""
+_INITIAL_VALUES: Final = (None, 0, 1, -1, math.inf, -math.inf, ())
+"""What a counter, a best loss or a history is before a checkpoint is loaded."""
 _OF_A_PROCESS: Final = re.compile(
     r"(\w+_)?(pid|port|addr|host|hostname)|_?(local_|node_|global_)?(rank|device|gpu)(_ids?|s)?"
 )
 _RESUME_PATH: Final = re.compile(r"resum|(last|latest)\w*(ckpt|checkpoint)")
-_OF_A_CHECKPOINT: Final = re.compile(r"ckpt|checkpoint|resum|state|history", re.IGNORECASE)
 
 
 class Start(NamedTuple):
@@ -49,6 +48,10 @@ class Start(NamedTuple):
     """The kind of CPU and accelerator, on which computed data depends in its last bits."""
     unsteady: frozenset[Path] = frozenset()
     """The settings that are known to differ in every start."""
+    checkpoints: int = 0
+    """A checksum of the numbers in the checkpoints that the setup has loaded, or 0."""
+    resumed: frozenset[Path] = frozenset()
+    """The settings that are known to come from the script's own checkpoint."""
     edited: tuple[str, ...] = ()
     """The files that were edited during the run, whose new values have not taken effect."""
 
@@ -69,10 +72,16 @@ class Comparison(NamedTuple):
     changed: set[Path]
     """The settings that a second start has shown to be steady, or that have the value of a changed argument or variable."""
     unsteady: set[Path]
-    """The settings that a second start has shown to differ again, or that the script has taken from its own checkpoint."""
+    """The settings that a second start has shown to differ again."""
     stamped: set[Path]
     """The settings that have only another time, job or host, or a value from the script's own checkpoint under the same name."""
+    resumed: set[Path]
+    """The settings that had an initial value, and now have one from the script's own checkpoint."""
     unknown: set[Path]
+
+    @staticmethod
+    def empty() -> Comparison:
+        return Comparison(set(), set(), set(), set(), set())
 
 
 def compare(
@@ -89,9 +98,10 @@ def compare(
         loaded: the names and the values of the numbers in the checkpoints that the new start's setup has loaded.
         variables: the new values of the changed environment variables that the script uses.
     """
-    found, moved = Comparison(set(), set(), set(), set()), moved_folders(old, new)
+    found, moved = Comparison.empty(), moved_folders(old, new)
     words = {word.rpartition("=")[2] for word in {*new.arguments} - {*old.arguments}}
     inputs = {reading for text in (*words, *variables) for reading in readings_of(text)}
+    loaded = loaded if _has_resumed(old, new) else ()
     numbers = {value for _, value in loaded}
 
     def place_of(key: Path, was: Any, value: Any) -> set[Path]:
@@ -104,8 +114,9 @@ def compare(
             return found.changed
         if is_number and (key[-1], value) in loaded:
             return found.stamped
-        if is_number and was in _INITIAL_VALUES and numbers & {value, value - 1}:
-            return found.unsteady
+        may_be_loaded = numbers & {value, value - 1} if is_number else type(value) in (bytes, tuple)
+        if loaded and (key in old.resumed or (was in _INITIAL_VALUES and may_be_loaded)):
+            return found.resumed
         # A name may have a random part beside one that the user has changed.
         if key in old.unsteady and not is_text and _extent(was) == _extent(value):
             return found.unsteady
@@ -124,15 +135,16 @@ def compare(
 def suspect_data(old: Start, new: Start, keys: Collection[Path]) -> set[Path]:
     """Return those of some differing settings that look like other data, although no input is known to have changed.
 
-    Native code reads files and databases unseen. But unseeded data differs anyway, and computed data does on another CPU.
+    Native code reads files and databases unseen. But unseeded data differs anyway, computed data does on another CPU,
+    and a checkpoint may hold any value.
     """
-    if old.arithmetic != new.arithmetic or new.settings.get(SEED) is None:
+    if old.arithmetic != new.arithmetic or new.settings.get(SEED) is None or _has_resumed(old, new):
         return set()
     return {
         key
         for key in keys
-        if key[-1] == EXTENT or type(new.settings.get((*key, EXTENT))) is tuple
-        if not _OF_A_CHECKPOINT.search(" ".join(map(str, key)))
+        if key[-1] == EXTENT
+        or all(type(start.settings.get((*key, EXTENT))) is tuple for start in (old, new))
     }
 
 
@@ -178,6 +190,11 @@ def readings_of(text: str) -> list[object]:
 def changed_among(old: Mapping[str, Any], new: Mapping[str, Any]) -> list[str]:
     """Return the names that both have, with different values."""
     return sorted(name for name in old.keys() & new.keys() if old[name] != new[name])
+
+
+def _has_resumed(old: Start, new: Start) -> bool:
+    """Return whether the new start has loaded another checkpoint than the old one, and not the same pretrained weights."""
+    return new.checkpoints not in (0, old.checkpoints)
 
 
 def _has_gained(old: object, new: str, word: str) -> bool:

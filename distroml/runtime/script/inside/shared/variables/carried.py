@@ -245,14 +245,16 @@ class Variables:
                 credentials.learn_from(variable.path[-1], variable.value)
         for variable in found:
             entry, value = entries.get(variable.path), variable.value
+            if schedules.note(variable.path, value):
+                continue
             if not entry or entry.obstacle or entry.form not in ("value", "items", "state"):
                 continue
             if is_bookkeeping(variable.owner, variable.path[-1]):
                 continue
             with suppress(RuntimeError):
-                if entry.form == "state" and not schedules.note(variable.path, value):
+                if entry.form == "state":
                     settings.note(variable.path, state_of(value), entry.digest)
-                elif entry.form != "state" and not callable(value):
+                elif not callable(value):
                     settings.note(variable.path, value, entry.digest)
 
     def _origin(self, path: Path) -> Origin:

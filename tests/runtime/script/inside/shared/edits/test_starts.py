@@ -28,7 +28,8 @@ def start(at_s, job, value, name="value", arguments=(), **fields):
 def verdict(old, new, again=None, name="value", loaded=(), arguments=(), **fields):
     trial = None if again is None else start(FRIDAY - 30, "8150", again, name)
     first = start(MONDAY, "4711", old, name, **fields)
-    found = compare(first, start(FRIDAY, "8150", new, name, arguments), trial, loaded)
+    later = start(FRIDAY, "8150", new, name, arguments, checkpoints=len(loaded))
+    found = compare(first, later, trial, loaded)
     return next((kind for kind, keys in found._asdict().items() if keys), "same")
 
 
@@ -106,7 +107,10 @@ def test_what_is_known_to_be_unsteady_needs_no_second_start_again():
 
 def test_numbers_from_the_scripts_own_checkpoint_are_no_changes_but_more_epochs_are():
     loaded = {("epoch", 2), ("lr", 0.01), ("weight_decay", 0.5)}
-    assert verdict(0, 3, name="start_epoch", loaded=loaded) == "unsteady"
+    assert verdict(0, 3, name="start_epoch", loaded=loaded) == "resumed"
+    assert verdict(0, b"a tensor", name="best", loaded=loaded) == "resumed"
+    assert verdict((1.0,), (1.0, 0.5), loaded=loaded, resumed={("value",)}) == "resumed"
+    assert verdict(0, 3, loaded=loaded, checkpoints=len(loaded)) == "unknown"
     assert verdict(0.1, 0.01, name="lr", loaded=loaded) == "stamped"
     assert verdict(2, 3, name="epochs", loaded=loaded) == "unknown"
     assert verdict(0.1, 0.5, name="lr", loaded=loaded) == "unknown"
@@ -116,6 +120,7 @@ def test_only_seeded_data_on_the_same_hardware_is_suspect_without_a_changed_inpu
     values = {("labels",): b"a", ("labels", EXTENT): (9,), ("cores",): 4, SEED: 0}
     keys, seeded = {("labels",), ("cores",)}, Start(values, [], arithmetic="AVX2")
     assert suspect_data(seeded, seeded, keys) == {("labels",)}
+    assert not suspect_data(seeded, seeded._replace(checkpoints=7), keys)
     assert not suspect_data(seeded._replace(arithmetic="AVX512"), seeded, keys)
     assert not suspect_data(seeded, seeded._replace(settings=values | {SEED: None}), keys)
 

@@ -14,6 +14,7 @@ from transformers.trainer_callback import TrainerState
 from distroml.runtime.script.inside.in_place import steps
 from distroml.runtime.script.inside.in_place.frameworks.shared.gradients import LeftGradients
 from distroml.runtime.script.inside.in_place.frameworks.trainer.history import History
+from distroml.runtime.script.inside.shared.edits import edit
 from distroml.runtime.script.inside.shared.variables.carried import (
     NotCarried,
     Variables,
@@ -83,6 +84,10 @@ class TrainerRankState:
 
     def load_state_dict(self, saved: dict[str, Any]) -> None:
         trainer, callbacks = self._trainer, self._callbacks()
+        if edit.holds_new("gradient_accumulation_steps"):
+            raise NotCarried(
+                "the Trainer's place in its epoch depends on gradient_accumulation_steps"
+            )
         for name in saved["callbacks"]:
             if name not in callbacks:
                 steps.restart(f"the callback {name} was added during training")

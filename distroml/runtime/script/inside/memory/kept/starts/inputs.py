@@ -9,6 +9,7 @@ import socket
 import stat
 import sys
 import time
+import zlib
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -65,7 +66,10 @@ def present_start(sources: Sources, state_directory: str | None) -> Start:
     job = [value for name, value in os.environ.items() if _JOB_NAMES.fullmatch(name)]
     wall_s, monotonic_s = zip(sources.began_s, sources.ended_s, strict=True)
     stamps = Stamps(wall_s, monotonic_s, time.localtime().tm_gmtoff, (*job, socket.gethostname()))
-    start = Start(values, _without_secrets(sources.arguments), stamps)
+    loaded = repr(sorted(map(repr, sources.loaded))).encode() * bool(sources.loaded)
+    start = Start(
+        values, _without_secrets(sources.arguments), stamps, checkpoints=zlib.crc32(loaded)
+    )
     if state_directory is None:
         return start
     with log.unseen():

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from torch import Tensor, nn
@@ -10,7 +10,7 @@ from torch.optim import Optimizer
 
 from distroml.common.text.quantities import counted
 from distroml.runtime.script.inside import log
-from distroml.runtime.script.inside.memory.kept.starts import inputs, wording
+from distroml.runtime.script.inside.memory.kept.starts import hyperparameters, inputs, wording
 from distroml.runtime.script.inside.memory.kept.starts.version import Version, code_in, models_of
 from distroml.runtime.script.inside.memory.network.peers import Peers
 from distroml.runtime.script.inside.memory.plans import Digest
@@ -21,14 +21,13 @@ from distroml.runtime.script.inside.shared.edits import (
     edit,
     places,
     schedules,
-    settings,
     starts,
     translation,
 )
 from distroml.runtime.script.inside.shared.edits.edit import Edit
 from distroml.runtime.script.inside.shared.edits.places import Places
 from distroml.runtime.script.inside.shared.edits.schedules import Schedule
-from distroml.runtime.script.inside.shared.edits.settings import EXTENT, SEED, Path, key_of, plain
+from distroml.runtime.script.inside.shared.edits.settings import EXTENT, SEED, Path, key_of
 from distroml.runtime.script.inside.shared.edits.starts import Start
 from distroml.runtime.training.state.values.seeding import seed_all
 from distroml.runtime.training.state.values.variables.native import is_sharded
@@ -61,9 +60,7 @@ def end_setup(state: State) -> None:
     """Note the hyperparameters that the script has given its optimizers, before any other state is loaded."""
     if (sources := log.sources()) is not None:
         sources.end_setup()
-        for path, group, key in _hyperparameters(state.optimizers):
-            if path not in settings.noted:
-                settings.note(path, group[key])
+        hyperparameters.note(state.optimizers)
 
 
 class Review:
@@ -108,6 +105,11 @@ class Review:
             # A restart from memory keeps the inputs of the run, and has no time to read its data.
             place = None if self._saved and not self._occasion.may_refuse else self._state_directory
             self._start = inputs.present_start(self._sources, place)
+
+    @property
+    def is_branch(self) -> bool:
+        """Whether the selected snapshot is the state of another directory's run, whose folders are not this one's."""
+        return self._occasion.is_branch
 
     @property
     def start(self) -> Start:
@@ -243,7 +245,11 @@ class Review:
         if (found := self.edit) is None:
             return
         subject = self._occasion.subject
-        rates = self._apply_to_optimizers(found)
+        rates = (
+            []
+            if found.keeps_old_values
+            else hyperparameters.apply(found, self._optimizers, self._schedules)
+        )
         if found.is_extra_rank:
             seed_all("extra rank", self._peers.rank, step)
         found.overridden.add(SEED)
@@ -291,8 +297,9 @@ class Review:
         """Let a restart within a run take only the code of an edit, since nobody can be asked about its values."""
         assert self.edit is not None
         assert self._saved is not None
+        assert self._sources is not None
         old, found = self._saved.start, self.edit
-        compared = starts.compare(old, self.start, None)
+        compared = starts.compare(old, self.start, None, self._sources.loaded)
         found.before, found.now, found.keeps_old_values = old.settings, self.start.settings, True
         found.changed, self._is_checked = compared.unknown | compared.changed, True
 
@@ -312,7 +319,7 @@ class Review:
             old = old._replace(unsteady=frozenset())  # the user may have seeded them
         compared = starts.compare(old, new, trial, self._sources.loaded, changes.variables.values())
         if self.edit is not None and self.edit.is_extra_rank:  # it has loaded the part of another
-            compared = starts.Comparison(set(), set(), set(), set())
+            compared = starts.Comparison.empty()
         changed = compared.changed | compared.unknown
         if not (differs or variables):
             changed = starts.suspect_data(old, new, changed)
@@ -320,14 +327,17 @@ class Review:
             is_counted = any(starts.may_be_counted(old.settings[key], new.settings[key]) for key in changed & compared.unknown)  # fmt: skip
             return Verdict("", True, self._peers.agree(is_counted, any))
         self._is_checked = True
-        self._start = new._replace(unsteady=old.unsteady.union(compared.unsteady) - changed)
+        self._start = new._replace(
+            unsteady=old.unsteady.union(compared.unsteady) - changed,
+            resumed=old.resumed.union(compared.resumed) - changed,
+        )
         if has_changed := bool(self._everywhere(changed)):
             self._causes |= variables
         if not (differs or has_changed or occasion.is_branch):
             return Verdict()
         found = self.edit or self._begin_edit({})
         found.before, found.now, found.changed = old.settings, new.settings, changed
-        found.unsteady = self._everywhere(compared.unsteady | compared.stamped)
+        found.unsteady = self._everywhere(compared.unsteady | compared.stamped | compared.resumed)
         if self._everywhere(changes.certain + changes.tables):
             drawn = (key for key in compared.unsteady if (*key, EXTENT) in new.settings)
             self._drawn = self._everywhere([f"'{spelled(key)}'" for key in drawn])
@@ -338,36 +348,6 @@ class Review:
                 self._say(wording.drawn(self._drawn))
             return Verdict(wording.unconfirmed(self._causes, occasion.subject, self._described(changed)))  # fmt: skip
         return Verdict()
-
-    def _apply_to_optimizers(self, found: Edit) -> list[str]:
-        """Set the confirmed hyperparameters and schedules, and return a sentence on the rates of each scheduler."""
-        if found.keeps_old_values:
-            return []
-        renewed, sentences = set[int](), []
-        for key, schedule in self._schedules.items():
-            own = [(key_of(path), name) for path, group, name in _hyperparameters(self._optimizers) if any(group is other for other in schedule.optimizer.param_groups)]  # fmt: skip
-            is_new = any(_is_within(changed, [key]) for changed in found.changed) or any(
-                path in found.changed and name.endswith("lr") for path, name in own
-            )
-            is_alone = sum(other.optimizer is schedule.optimizer for other in self._schedules.values()) == 1  # fmt: skip
-            rate: float | None = float(schedule.optimizer.param_groups[0]["lr"])
-            if is_alone and (is_new or schedule.has_functions) and schedule.renew():
-                renewed.update(map(id, schedule.optimizer.param_groups))
-                found.overridden.discard(key)
-            else:
-                found.overridden.add(key)
-                rate = None
-            if is_alone and own:
-                sentences.append(wording.rates(spelled(own[0][0][:1]), schedule.preview(), rate))
-        for path, group, name in _hyperparameters(self._optimizers):
-            is_scheduled = name.endswith("lr") and "initial_lr" in group
-            if key_of(path) not in found.changed or (is_scheduled and id(group) in renewed):
-                continue
-            if is_scheduled or found.differs(path, plain(group[name])):
-                found.overridden.add(key_of(path))
-            else:
-                group[name] = settings.noted[path]
-        return sentences
 
     def _were_replicas(self, digests_of: Callable[[int], Collection[Digest]], count: int) -> bool:
         tensors = [part for module in self._modules.values() for part in module.parameters()]
@@ -402,15 +382,6 @@ class Review:
     def _everywhere(self, own: Collection[Any]) -> set[Any]:
         """Return the union of a collection of each rank."""
         return self._peers.agree({*own}, _union)
-
-
-def _hyperparameters(optimizers: Sequence[Optimizer]) -> Iterator[tuple[Path, dict[str, Any], str]]:
-    for number, optimizer in enumerate(optimizers, 1):
-        name = "optimizer" if number == 1 else f"optimizer {number}"
-        groups = getattr(optimizer, "param_groups", ())
-        for index, group in enumerate(groups):
-            owner = ("__main__", name, index) if len(groups) > 1 else ("__main__", name)
-            yield from (((*owner, key), group, key) for key in [*group] if key != "params")
 
 
 def _is_sharded(model: nn.Module) -> bool:

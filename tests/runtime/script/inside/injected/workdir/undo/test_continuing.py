@@ -73,6 +73,14 @@ def test_a_copy_continues_its_own_logs_and_leaves_the_original(tmp_path, old, ne
     assert contents(old, but=new if new.is_relative_to(old) else None) == before
 
 
+def test_an_open_log_is_not_cut_if_the_changed_script_has_none_in_its_folder(tmp_path):
+    run = stopped(tmp_path, trains_into("logs", "long/logs"), kill="step 5")
+    run.end_launch("out", is_changed=True)
+    before = (run.folder / "logs/train.log").read_text()
+    run.finish()
+    assert (run.folder / "logs/train.log").read_text() == before
+
+
 @pytest.mark.parametrize("later", ["nothing", "restart", "continuation"])
 def test_a_folder_that_the_user_has_left_stays_as_it_is(tmp_path, later):
     run = stopped(tmp_path, trains_into("runs/1", "runs/2"))
