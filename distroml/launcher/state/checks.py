@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from distroml.errors import StoreError
 from distroml.launcher.cluster import Ended
-from distroml.launcher.console import USAGE_EXIT
+from distroml.launcher.console import USAGE_EXIT, say
 from distroml.launcher.state import arguments, changes, privacy
 from distroml.runtime.checkpoint.kept.folder import DAMAGE, StateFolder, folder_at
 from distroml.runtime.checkpoint.kept.format import State
@@ -47,9 +47,10 @@ def check_access(line: Line, directory: Directory) -> None:
         return
     if closed := privacy.closed_folder(root):
         raise Ended(USAGE_EXIT, f"{directory} cannot be read: {closed}.")
-    if line.extra.get("accept_changes"):
-        return
-    if opening := privacy.open_to_strangers(root, line.script, may_write=not directory.is_source):
+    opening = privacy.open_to_strangers(root, line.script, may_write=not directory.is_source)
+    if opening and line.extra.get("accept_changes"):  # which may have been given for another reason
+        say(f"--accept-changes trusts {directory}, although {opening}")
+    elif opening:
         raise Ended(
             USAGE_EXIT,
             f"{directory} is not loaded, since {opening}, and a state can run any code. If you trust it, add "

@@ -158,25 +158,38 @@ def may_be_counted(old: object, new: object) -> bool:
 
 def moved_folders(old: Start, new: Start) -> dict[str, str]:
     """Return the folders of a project that has been moved or copied, each with its new place."""
-    if not all(old.folders[:2]):
-        return {}
-    scripts, directories, states = zip(old.folders, new.folders, strict=True)
-    moved = dict([scripts] * (scripts[0] != scripts[1]))
-    has_script, has_state = (
-        all(inner) and len({*map(os.path.relpath, inner, directories)}) == 1
-        for inner in (scripts, states)
-    )
-    if directories[0] != directories[1] and (has_script or has_state):
-        moved[directories[0]] = directories[1]
+    values = ((old.settings.get(key), value) for key, value in new.settings.items())
+    paths = [(a, b) for a, b in values if isinstance(a, str) and isinstance(b, str) and a != b]
+    moved = _by_folders(old, new) if all(old.folders[:2]) else _by_paths(paths, new.folders[:2])
     # The project may begin further up. A value has to show that, since datasets up there may have stayed.
-    texts = [(old.settings.get(key), text) for key, text in new.settings.items() if type(text) is str]  # fmt: skip
-    pairs = [(a, b) for a, b in texts if isinstance(a, str) and a != b]
     for before, now in [*moved.items()]:
         while os.path.basename(before) == os.path.basename(now) != "":
             before, now = os.path.dirname(before), os.path.dirname(now)
-            if any(_is_in(a, before) and _is_in(b, now) and moved_text(a, moved) == a for a, b in pairs):  # fmt: skip
+            unexplained = [(a, b) for a, b in paths if moved_text(a, moved) == a]
+            if any(_is_in(a, before) and _is_in(b, now) for a, b in unexplained):
                 moved[before] = now
-    return {before: now for before, now in moved.items() if before != os.sep}
+    return {before: now for before, now in moved.items() if before.strip(os.sep)}
+
+
+def _by_folders(old: Start, new: Start) -> dict[str, str]:
+    """Return the script's folder if it is another, and the working directory if the script or the state has come with it."""
+    scripts, directories, states = zip(old.folders, new.folders, strict=True)
+    has_come_along = any(
+        all(inner) and len({*map(os.path.relpath, inner, directories)}) == 1
+        for inner in (scripts, states)
+    )
+    pairs = [scripts, directories] if has_come_along else [scripts]
+    return {before: now for before, now in pairs if before != now}
+
+
+def _by_paths(paths: Collection[tuple[str, str]], folders: Collection[str]) -> dict[str, str]:
+    """Return where some folders were in a start of 0.5.0, going by its absolute paths and the present ones."""
+    return {
+        old.removesuffix(new[len(folder) :]): folder
+        for folder in filter(None, folders)
+        for old, new in paths
+        if os.path.isabs(old) and _is_in(new, folder) and old.endswith(new[len(folder) :])
+    }
 
 
 def readings_of(text: str) -> list[object]:

@@ -131,6 +131,8 @@ def test_only_seeded_data_on_the_same_hardware_is_suspect_without_a_changed_inpu
         (("/a", "/a", "/s"), ("/a", "/a", "/t"), ("", ""), {}),
         (("/a", "/a", "/s"), ("/a", "/a/sub", "/s"), ("", ""), {}),
         (("/a/src", "/a", ""), ("/b/src", "/b", ""), ("", ""), {"/a/src": "/b/src", "/a": "/b"}),
+        (("", "", ""), ("/b", "/b", ""), ("/a/out/x", "/b/out/x"), {"/a": "/b"}),
+        (("", "", ""), ("/b", "/b", ""), ("/b/out/x", "/b/out/y"), {}),
         (("/code", "/a", "/a/s"), ("/code", "/b", "/b/s"), ("", ""), {"/a": "/b"}),
         (("/a/p", "/a/p", ""), ("/b/p", "/b/p", ""), ("/a/data", "/a/data"), {"/a/p": "/b/p"}),
         (("/a/p", "/a/p", ""), ("/b/p", "/b/p", ""), ("/a/out", "/b/out"), {"/a/p": "/b/p", "/a": "/b"}),
