@@ -221,3 +221,20 @@ def test_a_framework_continues_after_an_edit_once_its_new_values_are_confirmed(l
     assert "update 3." not in run.out
     assert "rate 0.025" in run.out
     assert job.logged() == [*range(1, 25)]
+
+
+@pytest.mark.frameworks
+@pytest.mark.timeout(600)
+def test_a_trainer_is_extended_but_keeps_its_place_in_the_epoch(launch, tmp_path):
+    programs = Path(__file__).with_name("frameworks")
+    job = Job(launch, tmp_path, (programs / "with_trainer.py").read_text())
+    shutil.copy(programs / "habits.py", job.work)
+    options = "--in-place --accept-changes"
+    job.run(1, options, FAIL="7")
+    job.edit("batch_size=2", "batch_size=4")
+    job.is_refused("of an epoch that now has only 8", options)
+    job.edit("batch_size=4", "batch_size=2", "accumulation_steps=2", "accumulation_steps=4")
+    job.is_refused("depends on gradient_accumulation_steps", options)
+    job.edit("accumulation_steps=4", "accumulation_steps=2", "epochs=3", "epochs=4")
+    assert "with the new schedule" in job.run(0, options).err
+    assert job.logged() == [*range(1, 33)]

@@ -720,7 +720,8 @@ class Training:
             with self.verifier.tolerating() if is_edited else nullcontext():
                 state.restore(*self._snapshots.blobs())
         except Exception as error:
-            problems.append((self.seat.rank, f"{type(error).__name__}: {error}"))
+            kind = "" if isinstance(error, DistroMLError) else f"{type(error).__name__}: "
+            problems.append((self.seat.rank, f"{kind}{error}"))
         for rank, problem in self._peers.agree(problems, _first):
             self._load_failed(rank, problem)
         if self._loader is not None:

@@ -14,7 +14,9 @@ from types import FrameType
 from typing import Any, ClassVar, NamedTuple
 
 import torch
+from transformers.trainer_utils import has_length
 
+from distroml.errors import DistroMLError
 from distroml.runtime.script.inside.in_place import steps
 from distroml.runtime.script.inside.in_place.frameworks.shared.hooking import (
     Call,
@@ -22,6 +24,7 @@ from distroml.runtime.script.inside.in_place.frameworks.shared.hooking import (
 from distroml.runtime.script.inside.in_place.frameworks.trainer import coverage, dry_steps, saves
 from distroml.runtime.script.inside.in_place.frameworks.trainer.history import SHARE_EVERY
 from distroml.runtime.script.inside.in_place.frameworks.trainer.state import TrainerRankState
+from distroml.runtime.script.inside.shared.edits import edit
 from distroml.runtime.script.inside.shared.loaders.batches import Batches
 from distroml.runtime.script.inside.shared.loaders.persistent import PersistentLoaders
 from distroml.runtime.script.inside.shared.loaders.prepared import PreparedEpoch
@@ -195,5 +198,9 @@ class Training:
 
     def _load_loaders(self, saved: dict[str, Any]) -> None:
         assert self._epoch is not None
+        if edit.current is not None and has_length(self._loader):
+            taken, count = self._position.taken, len(self._loader)
+            if taken >= count > 0:  # the Trainer would take that for the end of its training
+                raise DistroMLError(f"it is at batch {taken} of an epoch that now has only {count}")
         self._persistent.load_state_dict(saved["others"])
         self._epoch.load_state_dict(saved["training"])

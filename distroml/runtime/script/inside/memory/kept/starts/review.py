@@ -189,7 +189,8 @@ class Review:
         if self.edit is not None and self.edit.changes_ranks:
             count = self._saved.rank_count if self._saved else 0
             return wording.other_ranks(subject, count, len(self._peers.ranks), problem)
-        return wording.unusable(self._causes, subject, problem, is_confirmed=is_confirmed)
+        causes = self._causes or ["some values"] * bool(self.edit and self.edit.changed)
+        return wording.unusable(causes, subject, problem, is_confirmed=is_confirmed)
 
     def saved_models(self) -> dict[str, nn.Module] | None:
         """Return the snapshot's models under their old names, if the edit has only added or renamed some."""
