@@ -127,6 +127,13 @@ def test_lightning_handles_the_signal_and_goes_on_in_the_same_folder(
     assert [path.name for path in runs.work.rglob("*.ckpt")] == ["epoch=2-step=24.ckpt"]
 
 
+def test_the_settings_that_lightning_writes_before_its_first_step_are_the_confirmed_ones(runs_of):
+    runs = runs_of("lightning", 1)
+    runs.start(FAIL=12).exits(1)
+    runs.start("--accept-changes", EPOCHS=4).exits(0)
+    assert (runs.work / "logs/lightning_logs/version_0/settings.txt").read_text() == "4\n"
+
+
 def test_an_error_in_a_step_keeps_the_last_snapshot(runs_of):
     runs = runs_of("accelerate")
     runs.start(FAIL=12).exits(1)

@@ -39,6 +39,13 @@ class Model(pl.LightningModule):
 
 
 class Endings(pl.Callback):
+    def setup(self, trainer, module, stage):
+        folder = trainer.log_dir
+        if trainer.is_global_zero:  # as LightningCLI writes its config.yaml
+            os.makedirs(folder, exist_ok=True)
+            with open(os.path.join(folder, "settings.txt"), "w") as file:
+                print(trainer.max_epochs, file=file)
+
     def on_exception(self, trainer, module, exception):
         say(f"Lightning handles {type(exception).__name__}")
 
@@ -50,7 +57,7 @@ trainer = pl.Trainer(
     accelerator="cpu",
     devices=ranks,
     strategy=pl.strategies.ModelParallelStrategy(ranks, 1) if is_sharded else "auto",
-    max_epochs=3,
+    max_epochs=int(os.environ.get("EPOCHS", 3)),
     log_every_n_steps=1,
     logger=pl.loggers.CSVLogger("logs"),
     callbacks=[Endings()],

@@ -361,6 +361,8 @@ class Training:
             self._review.apply(label.step)
             self._review.inherit()
             self._review.close()
+        elif self._files:
+            self._files.begin_steps()
         self.verifier.begin_steps(is_resumed=label is not None and edit is None)
         self._reports.begins(lambda: self._step, is_resumed=label is not None)
         if label is not None:

@@ -108,6 +108,10 @@ class Files:
         """Keep the proof of what this run writes beside its states, for a run that continues from one."""
         self._records.begin(state_directory)
 
+    def begin_steps(self) -> None:
+        """Note that the setup is over in a start without a snapshot. A framework's setup goes on after the ranks have met."""
+        self._trained_ns = time.time_ns()
+
     def capture(self) -> Saved:
         """Flush the logs, and begin the interval that a resume from the present snapshot would undo."""
         recorder, log = self._recorder, self._recorder.log
