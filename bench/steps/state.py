@@ -43,7 +43,7 @@ async def signal_to_disk(place: Path, ranks: int) -> Timed:
             await run.until(lambda stamp: stamp.step >= STEPS_BEFORE_SIGNAL)
             signalled_s = time.monotonic()
             ours.terminate()
-            snapshot_s = await _time_of((place / "state" / PACKS).exists) - signalled_s
+            snapshot_s = await _time_of(lambda: any(place.glob(f"state/{PACKS}/*"))) - signalled_s
             total_s = await _time_of(folder.whole_states) - signalled_s
     size_bytes = sum(map(folder.store.size, folder.store.list("")))
     shutil.rmtree(folder.place)
