@@ -17,11 +17,11 @@ if TYPE_CHECKING:
     from distroml.runtime.control.worker_side.barriers import BarrierTimeout as BarrierTimeout
     from distroml.runtime.script.inside.deadline import time_left as time_left
     from distroml.runtime.script.inside.elastic.run import elastic as elastic
+    from distroml.runtime.script.inside.fronts.loops.batches import batches as batches
+    from distroml.runtime.script.inside.fronts.loops.epochs import epochs as epochs
+    from distroml.runtime.script.inside.fronts.loops.steps import steps as steps
     from distroml.runtime.script.inside.log import log as log
     from distroml.runtime.script.inside.log import saved as saved
-    from distroml.runtime.script.inside.loops.batches import batches as batches
-    from distroml.runtime.script.inside.loops.epochs import epochs as epochs
-    from distroml.runtime.script.inside.loops.steps import steps as steps
     from distroml.runtime.training.adapter.base import FrameworkAdapter as FrameworkAdapter
     from distroml.runtime.training.checkpointing.manager import (
         CheckpointManager as CheckpointManager,
@@ -62,15 +62,15 @@ _LAZY = {
     "TrainingOrchestrator": "distroml.sdk.orchestrator",
     "WorkerFenced": "distroml.errors",
     "WorkerLost": "distroml.errors",
-    "batches": "distroml.runtime.script.inside.loops.batches",
+    "batches": "distroml.runtime.script.inside.fronts.loops.batches",
     "communicator": "distroml.runtime.training.communication.launched",
     "dataset": "distroml.sdk.datasets",
     "elastic": "distroml.runtime.script.inside.elastic.run",
-    "epochs": "distroml.runtime.script.inside.loops.epochs",
+    "epochs": "distroml.runtime.script.inside.fronts.loops.epochs",
     "log": "distroml.runtime.script.inside.log",
     "resubmit": "distroml.sdk.jobs.resubmitting",
     "saved": "distroml.runtime.script.inside.log",
-    "steps": "distroml.runtime.script.inside.loops.steps",
+    "steps": "distroml.runtime.script.inside.fronts.loops.steps",
     "submit": "distroml.sdk.jobs.submitting",
     "sweep": "distroml.sdk.jobs.sweeps",
     "time_left": "distroml.runtime.script.inside.deadline",

@@ -29,8 +29,9 @@ _PICKLED: Final = {
     "runtime.control.meetings": "runtime.control.worker_side.barriers",
     "runtime.elastic.run": "runtime.script.inside.elastic.run",
     "runtime.script.deadline": "runtime.script.inside.deadline",
-    "runtime.script.in_place.frameworks.accelerate.epochs": "runtime.script.inside.loops.epochs",
-    "runtime.script.memory.loop": "runtime.script.inside.loops.steps",
+    "runtime.script.in_place.frameworks.accelerate.epochs": "runtime.script.inside.fronts.loops.epochs",
+    "runtime.script.memory.loop": "runtime.script.inside.fronts.loops.steps",
+    "runtime.script.inside.loops.batches": "runtime.script.inside.fronts.loops.batches",
     "runtime.script.telling": "runtime.script.inside.log",
     "runtime.training.adapter": "runtime.training.adapter.base",  # the package forwards its class
     "runtime.training.group.launched": "runtime.training.communication.launched",
@@ -48,6 +49,16 @@ _PICKLED_IN_BETWEEN: Final = {
     "runtime.script.log": "runtime.script.inside.log",
 }
 """The second names of modules in ``_PICKLED`` that have moved twice."""
+_INSIDE: Final = "distroml.runtime.script.inside."
+_FOLDERS_IN_STATES: Final = {
+    "in_place.frameworks": "fronts.frameworks",
+    "in_place": "restore.replay",
+    "loops": "fronts.loops",
+    "memory": "restore.rollback",
+    "shared.snapshots": "state.capture",
+    "shared": "state",
+}
+"""The folders below ``_INSIDE`` whose classes the saved states of 0.5.0 name. The first that matches counts."""
 _MENTIONED: Final = (
     "accounts client.answers client.authorization client.causes client.failover client.logins client.oidc "
     "client.python.call client.python.connections client.python.functions client.python.searches client.responses "
@@ -84,10 +95,20 @@ class Finder:
 
     @staticmethod
     def find_spec(name: str, path: object = None, target: object = None) -> ModuleSpec | None:
-        if name in MOVED and (present := importlib.util.find_spec(MOVED[name])):
+        moved = MOVED.get(name) or _in_moved_folder(name)
+        present = importlib.util.find_spec(moved) if moved else None
+        # Through an alias of a package, Python would load second copies of its modules.
+        if present and (name in MOVED or present.submodule_search_locations is None):
             alias: Any = _Alias(present)
             return ModuleSpec(name, alias, origin=present.origin)
-        return ModuleSpec(name, None, is_package=True) if name in _EMPTY else None
+        return ModuleSpec(name, None, is_package=True) if present or name in _EMPTY else None
+
+
+def _in_moved_folder(name: str) -> str | None:
+    for former, present in _FOLDERS_IN_STATES.items():
+        if f"{name}.".startswith(f"{_INSIDE}{former}."):
+            return name.replace(_INSIDE + former, _INSIDE + present, 1)
+    return None
 
 
 class _Alias:

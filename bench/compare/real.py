@@ -59,7 +59,9 @@ FINETUNE = Stage(
     figures=(STEP, MEMORY, KILL),
     start=_start_finetune,
     usual_s=450,
-    needs=("distroml.runtime.script.in_place or distroml.runtime.script.inside.in_place",),
+    needs=(
+        "distroml.runtime.script.in_place or distroml.runtime.script.inside.in_place or distroml.runtime.script.inside.restore",
+    ),
     missing_here=_missing_for_finetune,
 )
 LINK = Stage(

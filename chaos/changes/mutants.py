@@ -35,8 +35,8 @@ def _chain(
 
 
 _INSIDE = "runtime.script.inside"
-_EDITS, _UNDO = f"{_INSIDE}.shared.edits", f"{_INSIDE}.injected.workdir.undo"
-_WORDING = f"{_INSIDE}.memory.kept.starts.wording"
+_EDITS, _UNDO = f"{_INSIDE}.state.edits", f"{_INSIDE}.injected.workdir.undo"
+_WORDING = f"{_INSIDE}.restore.rollback.kept.starts.wording"
 
 MUTANTS = (
     Mutant(
@@ -57,7 +57,7 @@ MUTANTS = (
         name="library-asked-about",
         breaks="a new version of a library is refused, although no value has changed",
         edit=Edit(
-            f"distroml.{_INSIDE}.memory.kept.starts.review",
+            f"distroml.{_INSIDE}.restore.rollback.kept.starts.review",
             "self._everywhere(changes.certain)",
             "self._everywhere([*changes.certain, *changes.libraries])",
         ),
@@ -75,7 +75,7 @@ MUTANTS = (
         name="signal-saves-no-step",
         breaks="a signal saves the last snapshot instead of the present step",
         edit=Edit(
-            f"distroml.{_INSIDE}.memory.kept.keeping",
+            f"distroml.{_INSIDE}.restore.rollback.kept.keeping",
             "if self._quiet_until_s is None and not is_late:",
             "if False:",
         ),
@@ -92,7 +92,9 @@ MUTANTS = (
     Mutant(
         name="refusal-empties-log",
         breaks="a refusal leaves what the setup has written",
-        edit=returning(f"{_INSIDE}.memory.files.keeper", "undo_setup", "None", is_method=True),
+        edit=returning(
+            f"{_INSIDE}.restore.rollback.files.keeper", "undo_setup", "None", is_method=True
+        ),
         caught_by="refusal_changes_nothing",
         plan=_chain(Change.RATE_CONFIG, empties_log=True),
     ),

@@ -40,7 +40,7 @@ def play(mutant: Mutant, folder: Path) -> Verdict:
 
 _INJECTED = "runtime.script.inside.injected"
 _UNDO, _POLICY = f"{_INJECTED}.workdir.undo", f"{_INJECTED}.standby.guard.policy"
-_CUTTING = "runtime.script.inside.memory.files.cutting"
+_CUTTING = "runtime.script.inside.restore.rollback.files.cutting"
 _ALL = tuple(range(STEPS))
 _SAVES = Series(name="checkpoint", writer="with_torch", rotation="Remembered", steps=(0, 6, 11, 16), size=2**20)  # fmt: skip
 _LOG = Output(name="loss", writer="append", steps=_ALL)

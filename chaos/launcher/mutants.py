@@ -74,7 +74,7 @@ MUTANTS = (
         name="snapshots-not-taken",
         breaks="distroml.steps takes no snapshots, and does not say so",
         edit=returning(
-            "runtime.script.inside.memory.training", "_snapshot", "None", is_method=True
+            "runtime.script.inside.restore.rollback.training", "_snapshot", "None", is_method=True
         ),
         caught_by="protection",
         schedule=replace(_KILL, mode=Mode.STEPS),
@@ -121,7 +121,10 @@ MUTANTS = (
         name="signal-keeps-old-step",
         breaks="a signal has the last snapshot written, and no fresh one",
         edit=returning(
-            "runtime.script.inside.memory.training", "_snapshot_for_sure", "None", is_method=True
+            "runtime.script.inside.restore.rollback.training",
+            "_snapshot_for_sure",
+            "None",
+            is_method=True,
         ),
         caught_by="endings",
         schedule=_ENDED,

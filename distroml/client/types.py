@@ -80,6 +80,15 @@ class StateWrite(TypedDict):
     reason: str
 
 
+Restore = Literal["replay", "restart", "rollback"]
+
+
+class Plan(TypedDict):
+    restore: Restore
+    reason: str
+    takes_snapshots: NotRequired[bool]
+
+
 class Protection(TypedDict):
     loses: Loss
     save_step: int | None
@@ -88,6 +97,7 @@ class Protection(TypedDict):
     may_change_result: NotRequired[bool]
     state_write: NotRequired[StateWrite | None]
     is_provisional: NotRequired[bool]
+    plan: NotRequired[Plan | None]
 
 
 class PlatformView(TypedDict):

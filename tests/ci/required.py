@@ -24,7 +24,7 @@ REQUIRED = {
     "a recovery with distroml.steps": "launcher/test_recovery.py::test_a_sharded_script",
     "Trainer's recovery in place": rf"{_PROGRAMS}\[trl-sft-lora]",
     "Lightning's recovery in place": rf"{_PROGRAMS}\[lightning-boring]",
-    "Accelerate's recovery in place": "runtime/script/inside/in_place/frameworks/accelerate/test_recovery.py::test_kills_at_random",
+    "Accelerate's recovery in place": "runtime/script/inside/fronts/frameworks/accelerate/test_recovery.py::test_kills_at_random",
     "the README's commands": "docs/test_walkthroughs.py::test_the_readme",
     "the tutorial's commands": "docs/test_walkthroughs.py::test_every_run_of_the_tutorial",
     "the search for import cycles": "test_layout.py::test_no_import_runs_in_a_circle",

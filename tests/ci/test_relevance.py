@@ -18,7 +18,7 @@ IMPORTED = frozenset({"distroml/errors.py", "tests/http/test_helpers.py"})
         (FILE, "distroml/launcher/rendezvous/gathering.py", Distance.PART),
         (FILE, "distroml/errors.py", Distance.PART),
         (FILE, "tests/http/test_helpers.py", Distance.PART),
-        (FILE, "distroml/runtime/script/inside/memory/plans.py", Distance.AREA),
+        (FILE, "distroml/runtime/script/inside/restore/rollback/plans.py", Distance.AREA),
         (FILE, "tests/launcher/test_options.py", None),
         (FILE, "distroml/http/routes/jobs.py", None),
         (FILE, "docs/run/distroml-run.md", None),

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from distroml.runtime.script.inside.in_place.recovery.holdings import OVER_GLOO
+from distroml.runtime.script.inside.restore.replay.recovery.holdings import OVER_GLOO
 from tests.hollow.runs import FAULT_STEP, ONE_HOST, TWO_HOSTS
 from tests.hollow.test_in_place import ALL_STEPS, LIGHTNING, LINE, TRAINER
 

@@ -67,7 +67,7 @@ SCRIPT = f"""
 
     def await_discard():
         import time
-        from distroml.runtime.script.inside.warm.groups.link import link
+        from distroml.runtime.script.inside.groups.detachable.link import link
 
         while os.environ["TORCHELASTIC_RESTART_COUNT"] == "0" and not link.is_dry:
             time.sleep(0.05)

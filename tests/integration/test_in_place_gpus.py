@@ -15,8 +15,8 @@ pytestmark = pytest.mark.slow
 TIMEOUT_S = 400
 SCRIPT = """
     import os, signal, torch
-    from distroml.runtime.script.inside.in_place import steps
-    from distroml.runtime.script.inside.in_place.collectives.device_sum import DeviceSum
+    from distroml.runtime.script.inside import controller
+    from distroml.runtime.script.inside.restore.replay.collectives.device_sum import DeviceSum
     rank, device, enqueue = int(os.environ["RANK"]), torch.device(0), DeviceSum.enqueue
 
     def dying(*arguments):
@@ -30,9 +30,9 @@ SCRIPT = """
     torch.nn.init.zeros_(layer.weight)
     model = torch.nn.parallel.DistributedDataParallel(layer)
     optimizer = torch.optim.SGD(model.parameters(), 1)
-    state, resumed = steps.State([model], [optimizer]), steps.steer()
+    state, resumed = controller.Inventory([model], [optimizer]), controller.steer()
     for step in range(resumed.step if resumed else 0, 6):
-        steps.top_of_step(step, state, step)
+        controller.step_boundary(step, state, step)
         optimizer.zero_grad()
         model(torch.ones(1, device=device) * (step + rank)).sum().backward()
         optimizer.step()

@@ -53,11 +53,11 @@ def test_a_script_on_two_hosts_may_name_the_master_port_itself(launch, port, tmp
 def test_a_recovery_in_place_does_not_overwrite_the_launchers_output(launch, tmp_path):
     script = """
         if rank: sys.exit()
-        from distroml.runtime.script.inside.shared.logs.keeper import Logs
+        from distroml.runtime.script.inside.state.logs.keeper import Logs
         os.rename(sys.argv[1], "train.log")
         logs = Logs.of_this_process(rank)
         say("before")
-        logs.pass_top()
+        logs.pass_boundary()
         say("of another rank")
         say(list(logs.rewind()))
     """

@@ -16,7 +16,7 @@ TIMED_OUT = "Timed out waiting 5000ms"
 COMMON = """
     import datetime, torch, distroml
     import torch.distributed as dist
-    from distroml.runtime.script.inside.in_place import steps
+    from distroml.runtime.script.inside import controller
     SHORT, LONG = datetime.timedelta(seconds=5), datetime.timedelta(hours=1)
     def at(place):
         for mishap in sys.argv[1:]:
@@ -43,10 +43,10 @@ IN_PLACE = f"""{COMMON}
     if attempt():
         at("setup")
     wrapped = torch.nn.parallel.DistributedDataParallel(model)
-    state = steps.State(models=[wrapped], optimizers=[optimizer])
-    point = steps.resume_point()
+    state = controller.Inventory(models=[wrapped], optimizers=[optimizer])
+    point = controller.resume_point()
     for step in range(point.step if point else 0, 6):
-        steps.top_of_step(step, state, None)
+        controller.step_boundary(step, state, None)
         at(str(step))
         if how == "call":
             dist.monitored_barrier(timeout=SHORT)
@@ -54,7 +54,7 @@ IN_PLACE = f"""{COMMON}
         optimizer.zero_grad()
         wrapped(torch.ones(2, 4)).sum().backward()
         optimizer.step()
-    steps.end_of_training()
+    controller.end_of_training()
     at("end")
     say(f"done in attempt {{attempt()}}")
 """

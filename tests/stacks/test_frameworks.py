@@ -16,7 +16,7 @@ from tests.suite.references import Digests, file_for, kept
 TIMEOUT_S = 900
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(2 * TIMEOUT_S)]
 
-IN_PLACE = "tests/runtime/script/inside/in_place/frameworks"
+IN_PLACE = "tests/runtime/script/inside/fronts/frameworks"
 ADAPTER = "tests/runtime/training/frameworks/huggingface"
 SUITES = {
     "trainer": (

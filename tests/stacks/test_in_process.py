@@ -12,7 +12,7 @@ from tests.stacks.environments import ROOT, STACKS
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 TESTS = (
-    "script/inside/in_place/collectives/test_group.py",
+    "script/inside/restore/replay/collectives/test_group.py",
     "script/worker/processes/test_standby.py::test_a_watched_function_of_os_does_not_become_a_method",
     "datasets/reading/test_dataset.py::test_a_transform_gives_the_same_on_any_rank_in_any_process_and_by_index",
     "training/communication/backends/test_shared_memory.py",

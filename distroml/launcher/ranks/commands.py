@@ -25,7 +25,7 @@ from distroml.runtime.script.inside.injected.line import (
     RUN_ID,
     STATE_DIR,
 )
-from distroml.runtime.script.inside.memory.kept import wire
+from distroml.runtime.script.inside.restore.rollback.kept import wire
 from distroml.runtime.script.worker.processes.launcher_link import Greeting, LocalRank
 from distroml.spec.frameworks.torchrun import C10D_PORT, FILE_TIMER, STATIC_PORT, Line
 from distroml.spec.gpus import VISIBLE_GPUS

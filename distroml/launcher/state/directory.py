@@ -35,7 +35,7 @@ from distroml.model.layout.script_facts import Writing
 from distroml.model.reports import REFUSES
 from distroml.runtime.checkpoint.kept.format import Origin
 from distroml.runtime.checkpoint.kept.lease import Lease
-from distroml.runtime.script.inside.memory.kept import wire
+from distroml.runtime.script.inside.restore.rollback.kept import wire
 from distroml.runtime.script.worker.memory import costs
 from distroml.runtime.script.worker.memory.listener import Listener
 from distroml.runtime.script.worker.memory.writing import Destination

@@ -5,7 +5,7 @@ from __future__ import annotations
 from distroml.common.text.losses import kind_of
 from distroml.model.reports import GIVES_WAY
 from distroml.runtime.checkpoint.kept.lease import Failure
-from distroml.runtime.script.inside.memory.kept.wire import Resumed
+from distroml.runtime.script.inside.restore.rollback.kept.wire import Resumed
 
 
 def judge(before: Failure | None, error: str, step: int, resumed: Resumed) -> Failure:

@@ -13,7 +13,7 @@ from distroml.common.text.quantities import first_of
 from distroml.errors import DistroMLError
 from distroml.launcher.console import say
 from distroml.runtime.checkpoint.kept.format import State, StateName
-from distroml.runtime.script.inside.memory.plans import Label
+from distroml.runtime.script.inside.restore.rollback.plans import Label
 from distroml.runtime.script.worker.memory import writing
 from distroml.runtime.script.worker.memory.listener import Listener, Node
 from distroml.runtime.script.worker.memory.writing import Destination

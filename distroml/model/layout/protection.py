@@ -19,6 +19,7 @@ from distroml.model.datasets.task_jobs import is_dataset_job
 from distroml.model.layout.kept_state import state_for
 from distroml.model.layout.placement import layout_in
 from distroml.model.layout.script_facts import Recovery, Resumption, Risk, ScriptFact, StoredSave
+from distroml.model.layout.script_plan import Plan, Restore
 from distroml.model.layout.state_writes import StateWrite, state_write_of
 from distroml.model.reports import WorkerFact
 from distroml.spec import JobSpec
@@ -73,6 +74,12 @@ class Protection(Struct, frozen=True, kw_only=True):
     is_provisional: Annotated[
         bool, Meta(description="whether the ranks have yet to show how they would recover")
     ] = False
+    plan: Annotated[
+        Plan | None,
+        Meta(
+            description="how a script's state is restored; null for an adapter, and until a rank has shown it"
+        ),
+    ] = None
 
 
 def protection_of(job: Job, ranks: Sequence[WorkerFact]) -> Protection | None:
@@ -101,7 +108,7 @@ def protection_of(job: Job, ranks: Sequence[WorkerFact]) -> Protection | None:
     protection = _of_script(job.spec, generation, scripts, risk, _from_disk(job, scripts))
     protection = replace(protection, is_provisional=not (risk or is_settled(job, ranks)))
     costs = [script.writing for script in scripts if script.writing is not None]
-    return replace(protection, state_write=state_write_of(job.spec, costs))
+    return replace(protection, state_write=state_write_of(job.spec, costs), plan=_plan(scripts))
 
 
 def first_risk(ranks: Sequence[WorkerFact]) -> Risk | None:
@@ -186,6 +193,12 @@ def _copy_interval(spec: JobSpec) -> Risk | None:
 # --- scripts ---------------------------------------------------------------------------------------------------
 
 
+def _plan(scripts: list[ScriptFact]) -> Plan | None:
+    """Return the weakest of the ranks' plans, since one rank's obstacle holds for all."""
+    plans = [script.plan for script in scripts if script.plan is not None]
+    return min(plans, key=lambda plan: [*Restore].index(plan.restore), default=None)
+
+
 def _of_script(
     spec: JobSpec,
     generation: Generation,
@@ -197,7 +210,7 @@ def _of_script(
         generation.members
     )
     if in_memory and spec.max_restarts and not risk:
-        protection = _from_memory(max(script.copy_every_n_steps for script in scripts), restart)
+        protection = _from_memory(scripts, restart)
         if rereading_s := max(script.rereading_s for script in scripts):
             delay = rereading(rereading_s)
             protection = _adding(protection, delay.reason, delay.advice)
@@ -240,7 +253,10 @@ def _copied_by_script(spec: JobSpec, steps: int) -> Risk | None:
     )
 
 
-def _from_memory(interval: int, restart: Protection) -> Protection:
+def _from_memory(scripts: list[ScriptFact], restart: Protection) -> Protection:
+    if any(script.is_interval_estimate for script in scripts):
+        return _since_save(None, f"{FROM_MEMORY}, whose interval is still being measured")
+    interval = max(script.copy_every_n_steps for script in scripts)
     if interval == 1:
         return _from_survivors(f"{FROM_MEMORY}, which is taken after every step", restart, None)
     advice = "to repeat fewer steps at the price of slower training, set DISTROML_SNAPSHOT_EVERY=N, or pass every=N to distroml.batches or distroml.steps"

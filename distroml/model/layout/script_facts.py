@@ -8,6 +8,7 @@ from msgspec import Struct
 
 from distroml.model.jobs.evidence.ends import Raised
 from distroml.model.jobs.evidence.warnings import Numerics, Pace
+from distroml.model.layout.script_plan import Plan
 
 
 class Recovery(StrEnum):
@@ -114,6 +115,8 @@ class ScriptFact(Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True
     """Whether the script has state that only some ranks hold."""
     copy_every_n_steps: int = 1
     """The number of steps between the states from which survivors or a restart can resume."""
+    is_interval_estimate: bool = False
+    """Whether that number has yet to be measured."""
     rereading_s: int = 0
     """How long a restart from memory would read data again before its first step, or 0 if that is negligible."""
     is_restoring: bool = False
@@ -134,3 +137,5 @@ class ScriptFact(Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True
     handover: Handover | None = None
     has_lost_peer: bool = False
     """Whether a connection of the script has failed, and it waits for the generation to end instead of raising that."""
+    plan: Plan | None = None
+    """The plan that the rank follows. Workers of release 0.5.0 report none."""

@@ -34,13 +34,13 @@ RANKS = {"epochs": 2, "steps": 1, "accelerate": 2}
 FAILING_UPDATE = 7
 _INSIDE = "distroml.runtime.script.inside"
 ALSO_PICKLED = (
-    f"{_INSIDE}.in_place.frameworks.lightning.fit:Position",
-    f"{_INSIDE}.in_place.frameworks.trainer.training:Position",
-    f"{_INSIDE}.shared.loaders.streams:Checkpoint",
-    f"{_INSIDE}.shared.loaders.values:Contents",
-    f"{_INSIDE}.shared.loaders.values:Special",
-    f"{_INSIDE}.shared.logs.ends:Deflation",
-    f"{_INSIDE}.shared.snapshots.byte_logs:_received",
+    f"{_INSIDE}.fronts.frameworks.lightning.fit:Position",
+    f"{_INSIDE}.fronts.frameworks.trainer.training:Position",
+    f"{_INSIDE}.state.loaders.streams:Checkpoint",
+    f"{_INSIDE}.state.loaders.values:Contents",
+    f"{_INSIDE}.state.loaders.values:Special",
+    f"{_INSIDE}.state.logs.ends:Deflation",
+    f"{_INSIDE}.state.capture.byte_logs:_received",
 )
 """Classes that only the states of other scripts have."""
 

@@ -9,7 +9,7 @@ from distroml.launcher import options
 from distroml.launcher.state import changes, failures, scheduler, timing
 from distroml.launcher.state.timing import Cost
 from distroml.model.reports import GIVES_WAY
-from distroml.runtime.script.inside.memory.kept.wire import Resumed
+from distroml.runtime.script.inside.restore.rollback.kept.wire import Resumed
 
 
 @pytest.mark.parametrize(

@@ -47,8 +47,8 @@ class Run:
 
     def ends_like_torchrun(self):
         """Check the weights and files, and that rank 0 has kept its process."""
-        from tests.runtime.script.inside.in_place.frameworks import outcomes
-        from tests.runtime.script.inside.in_place.frameworks.trainer.outcomes import outcome
+        from tests.runtime.script.inside.fronts.frameworks import outcomes
+        from tests.runtime.script.inside.fronts.frameworks.trainer.outcomes import outcome
 
         self.ours.exits(0)
         (calm := self._start("", TORCHRUN, {})).exits(0)

@@ -25,15 +25,14 @@ FROZEN = (
 SCRIPT = """
 import importlib, pkgutil, sys
 import distroml
-from distroml.runtime.script.inside import in_place, loops, memory, shared
+from distroml.runtime.script.inside import controller, fronts, groups, restore, state
 
 distroml.log, distroml.saved, distroml.time_left, distroml.epochs, list(distroml.steps(1))
-for package in (in_place, loops, memory, shared):
+for package in (controller, fronts, groups, restore, state):
     for module in pkgutil.walk_packages(package.__path__, package.__name__ + "."):
         if ".trainer." not in module.name:  # these import Transformers, which is optional and slow to load
             importlib.import_module(module.name)
-in_place.install()
-memory.frameworks.install()
+fronts.install()
 print(*sys.modules)
 """
 
@@ -44,5 +43,5 @@ def test_steps_and_recovery_in_place_load_nothing_frozen() -> None:
     )
     assert done.returncode == 0, done.stderr
     loaded = done.stdout.split()
-    assert "distroml.runtime.script.inside.in_place.frameworks.lightning.data" in loaded
+    assert "distroml.runtime.script.inside.fronts.frameworks.lightning.data" in loaded
     assert not [name for name in loaded if name.startswith(FROZEN)]

@@ -163,14 +163,14 @@ IN_PLACE = """
         time.sleep(900)
     import torch
     from distroml.runtime.script.inside import log
-    from distroml.runtime.script.inside.in_place import steps
+    from distroml.runtime.script.inside import controller
     torch.distributed.init_process_group("gloo")
     model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1))
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
-    state, resumed = steps.State([model], [optimizer]), steps.steer()
+    state, resumed = controller.Inventory([model], [optimizer]), controller.steer()
     saved = torch.load("save.pt") if os.path.exists("save.pt") else 0
     for step in range(resumed.step if resumed else saved, 10**6):
-        steps.top_of_step(step, state, step)
+        controller.step_boundary(step, state, step)
         optimizer.zero_grad()
         model(torch.ones(2)).sum().backward()
         optimizer.step()

@@ -37,36 +37,36 @@ OURS = re.compile(r"_distroml_.*|_T|distroml\..*|before\._\w+")
 """``before`` is an earlier object of the same class."""
 NOT_OF_TORCH = {
     "runtime/control/worker_side/libraries.py": {"_tensor.py"},
-    "runtime/script/inside/in_place/frameworks/lightning/fit.py": {"._Trainer__setup_profiler"},
-    "runtime/script/inside/in_place/frameworks/lightning/logged.py": {"_update_count"},
-    "runtime/script/inside/loops/data/first.py": {"_ex_iterable", "_starting_state_dict"},
-    "runtime/script/inside/loops/marked.py": {"_iterable"},
-    "runtime/script/inside/memory/state/pass_counters.py": {
+    "runtime/script/inside/fronts/frameworks/lightning/fit.py": {"._Trainer__setup_profiler"},
+    "runtime/script/inside/fronts/frameworks/lightning/logged.py": {"_update_count"},
+    "runtime/script/inside/fronts/loops/data/first.py": {"_ex_iterable", "_starting_state_dict"},
+    "runtime/script/inside/fronts/loops/marked.py": {"_iterable"},
+    "runtime/script/inside/state/inventory/pass_counters.py": {
         "_num_iter_calls",
         "lightning._FabricDataLoader",
         "lightning_fabric._FabricDataLoader",
     },
-    "runtime/script/inside/memory/state/epoch_numbers.py": {"_epoch"},
-    "runtime/script/inside/shared/loaders/inputs.py": {
+    "runtime/script/inside/state/inventory/epoch_numbers.py": {"_epoch"},
+    "runtime/script/inside/state/loaders/inputs.py": {
         "_initial_iter_for_state_dict",
         "_state_dict",
     },
-    "runtime/script/inside/shared/loaders/prepared.py": {
+    "runtime/script/inside/state/loaders/prepared.py": {
         "._fetch_batches",
         "_fetch_batches",
         "_stop_iteration",
         "loader._stop_iteration",
         "self._loader._stop_iteration",
     },
-    "runtime/script/inside/shared/loaders/streams.py": {"_ex_iterable"},
-    "runtime/script/inside/in_place/frameworks/shared/sharding.py": {"_plugin", "_plugins"},
-    "runtime/script/inside/in_place/frameworks/trainer/coverage.py": {"_size"},
-    "runtime/script/inside/in_place/frameworks/trainer/saves.py": {
+    "runtime/script/inside/state/loaders/streams.py": {"_ex_iterable"},
+    "runtime/script/inside/fronts/frameworks/shared/sharding.py": {"_plugin", "_plugins"},
+    "runtime/script/inside/fronts/frameworks/trainer/coverage.py": {"_size"},
+    "runtime/script/inside/fronts/frameworks/trainer/saves.py": {
         "transformers.trainer:Trainer._rotate_checkpoints"
     },
-    "runtime/script/inside/shared/logs/buffers.py": {"_buffer"},
-    "runtime/script/inside/warm/groups/taint.py": {"_like"},
-    "runtime/script/inside/warm/groups/work.py": {"work._real"},
+    "runtime/script/inside/state/logs/buffers.py": {"_buffer"},
+    "runtime/script/inside/groups/detachable/taint.py": {"_like"},
+    "runtime/script/inside/groups/detachable/work.py": {"work._real"},
     "runtime/script/inside/injected/in_place/log_queues.py": {
         "_queue",
         "_record_writer",
@@ -121,7 +121,7 @@ OF_KERAS = "runtime/training/frameworks/tensorflow/keras_compat.py"
 """The compatibility module for Keras, which uses no torch objects."""
 IN_SCRIPTS = "runtime/script/inside/injected/"
 LIBRARIES_OF = {
-    "runtime/script/inside/in_place/frameworks/": (
+    "runtime/script/inside/fronts/frameworks/": (
         "accelerate",
         "lightning",
         "peft",

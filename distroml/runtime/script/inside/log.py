@@ -90,6 +90,12 @@ def at_risk(source: str, reason: str, advice: str = "") -> None:
         rank.at_risk(source, reason, advice)
 
 
+def observed(front: str, name: str, sharding: str) -> None:
+    """Report the fields of ``script_plan.Observed``, from which the worker derives the plan that this rank follows."""
+    if (rank := this_rank()) is not None:
+        rank.tell("Observes", front, name, sharding)
+
+
 def caught_up() -> None:
     """Report that this process is at a step boundary with the job's state.
 
@@ -177,10 +183,10 @@ def await_saves() -> None:
         rank.await_saves()
 
 
-def snapshot_taken(every: int, rereading_s: float) -> None:
+def snapshot_taken(every: int, rereading_s: float, *, is_estimate: bool) -> None:
     """Report a memory snapshot, the steps until the next, and how long a restart would read data to reach it."""
     if (rank := this_rank()) is not None:
-        rank.snapshot_taken(every, rereading_s)
+        rank.snapshot_taken(every, rereading_s, is_estimate=is_estimate)
 
 
 def is_at_risk(*but_for: str) -> bool:

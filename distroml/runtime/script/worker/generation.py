@@ -47,13 +47,13 @@ from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.control.worker_side.data_waits import WaitMeter
 from distroml.runtime.script.inside import deadline
 from distroml.runtime.script.inside.injected.line import AMONG_SURVIVORS, COMPILED, FROM_MEMORY
-from distroml.runtime.script.inside.memory import notes
+from distroml.runtime.script.inside.restore.rollback import notes
 from distroml.runtime.script.worker.calm import Calm, calm_pause_s, may_be_calm
 from distroml.runtime.script.worker.compiled.carrier import Carrier
 from distroml.runtime.script.worker.compiled.transfer import lists_of
 from distroml.runtime.script.worker.context import IDLE_S, POLL_S, WorkerContext
 from distroml.runtime.script.worker.memory import costs
-from distroml.runtime.script.worker.memory.seats import seat_of
+from distroml.runtime.script.worker.memory.rank_info import rank_info_of
 from distroml.runtime.script.worker.processes import torchrun_env
 from distroml.runtime.script.worker.processes.addresses import LastStart, Offer, RankEndpoints
 from distroml.runtime.script.worker.processes.file_server import list_nodes
@@ -256,8 +256,8 @@ class Membership:
         if keeps_files:
             list_nodes(run, [offer.files for offer in offers if offer.files], join.node_rank)
         failed_at_start = any(offer.last_start.failed_at_start for offer in offers)
-        self._context.keeper.seat = partial(
-            seat_of, join, self._context.plan.spec, offers[0].store, offers
+        self._context.keeper.rank_info = partial(
+            rank_info_of, join, self._context.plan.spec, offers[0].store, offers
         )
         is_warm = not self._context.plan.spec.in_place and warm.settle(
             join, offers, self._while_preparing, self._kill
@@ -546,9 +546,9 @@ class Membership:
     def _loop_progress(self) -> Progress | None:
         """Return the latest progress report of the script's loop, with the step from which it resumed."""
         loop, program = self._relay.progress, self._manager.program
-        if loop and loop.marks and program and program.first_top and not self._has_survivors:
+        if loop and loop.marks and program and program.first_boundary and not self._has_survivors:
             # The rendezvous took place before the script had loaded its checkpoint.
-            return replace(loop, marks=replace(loop.marks, resume_step=program.first_top))
+            return replace(loop, marks=replace(loop.marks, resume_step=program.first_boundary))
         return loop
 
     def _stop_gracefully(self, program: Program, observer: Observer) -> WorkerOutcome:

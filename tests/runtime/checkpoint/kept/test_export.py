@@ -14,7 +14,7 @@ from torch import nn
 
 from distroml.cli.main import run
 from distroml.runtime.checkpoint.kept import export, verifying, weights
-from distroml.runtime.script.inside.shared.snapshots.digests import digests_of
+from distroml.runtime.script.inside.state.capture.digests import digests_of
 from tests.runtime.checkpoint.kept.states import keep, state_of
 from tests.runtime.storage.stores.conftest import BUCKET, aws, s3_server  # noqa: F401
 

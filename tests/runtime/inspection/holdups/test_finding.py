@@ -28,7 +28,7 @@ GETS = (f"{TORCH}/utils/data/dataloader.py", 1, "_try_get_data"), (f"{PYTHON}/qu
 LOOP = (f"{TORCH}/utils/data/_utils/worker.py", 1, "_worker_loop")
 IDLE = process(LOOP, (f"{PYTHON}/multiprocessing/queues.py", 1, "get"))
 LOADING = process(LOOP, ("/home/me/data.py", 12, "__getitem__"))
-OURS = ("/src/distroml/runtime/script/inside/in_place/channel.py", 1, "submit")
+OURS = ("/src/distroml/runtime/script/inside/restore/replay/channel.py", 1, "submit")
 AT_EXIT = {"root": (f"{PYTHON}/threading.py", 1, "_shutdown"), "groups": [group(10)]}
 MEETING = rank(c10d("init_process_group"))
 

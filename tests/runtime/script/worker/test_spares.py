@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from distroml.local_cluster import LocalCluster
-from tests.runtime.script.inside.memory.runs import Steps, digest_under_torchrun
+from tests.runtime.script.inside.restore.rollback.runs import Steps, digest_under_torchrun
 from tests.scripts.runs import PATIENCE_S, PATIENT
 from tests.warm.client import warm
 

@@ -11,7 +11,7 @@ import pytest
 
 from distroml.local_cluster import LocalCluster
 from tests.integration.jobs import SLOW_NODES
-from tests.runtime.script.inside.in_place import test_cluster as in_place
+from tests.runtime.script.inside.restore.replay import test_cluster as in_place
 from tests.runtime.script.test_jobs import stands_by
 from tests.warm.client import warm
 

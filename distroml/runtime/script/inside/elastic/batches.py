@@ -15,8 +15,8 @@ import torch
 from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDataset
 
 from distroml.errors import DistroMLError
-from distroml.runtime.script.inside.shared.snapshots.loaders import parts_of
-from distroml.runtime.script.inside.shared.snapshots.randomness import Randomness
+from distroml.runtime.script.inside.state.capture.loaders import parts_of
+from distroml.runtime.script.inside.state.capture.randomness import Randomness
 from distroml.runtime.training.state.values.stateful import has_state_dict
 
 _END = object()

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from distroml.runtime.control.protocol import address_key
 from distroml.runtime.control.relay_wire import Waiting
 from distroml.runtime.script.inside.elastic.options import within_job
-from distroml.runtime.script.inside.shared.worker_link import WorkerLink, place_in_environment
+from distroml.runtime.script.inside.groups.worker_link import WorkerLink, place_in_environment
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 from distroml.spec import JobSpec, Resources

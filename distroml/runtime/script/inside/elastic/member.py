@@ -54,8 +54,8 @@ from distroml.runtime.script.inside.elastic.recovery.sharded import ShardedState
 from distroml.runtime.script.inside.elastic.recovery.state import State
 from distroml.runtime.script.inside.elastic.state.copying import SMALL_STATE_BYTES, CopyPolicy
 from distroml.runtime.script.inside.elastic.state.saving import Saver
+from distroml.runtime.script.inside.groups.worker_link import ORDER_TIMEOUT_S
 from distroml.runtime.script.inside.log import log, loop_ended, step_committed
-from distroml.runtime.script.inside.shared.worker_link import ORDER_TIMEOUT_S
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.backends.nccl import DeviceGroup
 from distroml.runtime.training.communication.device import CPU

@@ -21,7 +21,7 @@ from distroml.runtime.script.inside.elastic.gradients import (
     SumOptions,
 )
 from distroml.runtime.script.inside.elastic.peers import gather
-from distroml.runtime.script.inside.shared.snapshots.digests import digests_of
+from distroml.runtime.script.inside.state.capture.digests import digests_of
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.threads import inside_torch
 from distroml.runtime.training.gradients.buckets import Bucket

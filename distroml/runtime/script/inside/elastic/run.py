@@ -32,9 +32,9 @@ from distroml.runtime.script.inside.elastic.registry import (
 )
 from distroml.runtime.script.inside.elastic.state.copying import CopyPolicy, choose_copies
 from distroml.runtime.script.inside.elastic.state.saving import STATE_FILE, Saver
+from distroml.runtime.script.inside.groups.worker_link import place_in_environment
 from distroml.runtime.script.inside.injected.workdir.external import own_file
-from distroml.runtime.script.inside.log import count_steps
-from distroml.runtime.script.inside.shared.worker_link import place_in_environment
+from distroml.runtime.script.inside.log import count_steps, this_rank
 from distroml.runtime.training import torch_compat
 from distroml.runtime.training.communication.device import CPU, vendor
 from distroml.runtime.training.state.values.user_generators import GENERATORS
@@ -408,3 +408,7 @@ def _checked_integer(number: object, name: str, *, least: int) -> int:
     if isinstance(number, bool) or not isinstance(number, Integral) or int(number) < least:
         raise DistroMLError(f"{name} must be an integer of at least {least}, not {number!r}.")
     return int(number)
+
+
+if (_rank := this_rank()) is not None:  # its worker must know before the loop begins
+    _rank.tell("Elastic")

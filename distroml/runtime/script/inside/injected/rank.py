@@ -28,6 +28,7 @@ from .line import (
     FILE_CLOCK,
     FILES,
     FROM_MEMORY,
+    FRONTS,
     GATE,
     IMPORTS,
     IN_PLACE,
@@ -313,9 +314,6 @@ class Rank:
         for framework in ("jax", "tensorflow"):  # they have their own rendezvous
             imports.after(framework, lambda _: self._line.tell("Met"))
         loading.watch(imports, self._boundaries, self.falls_back)
-        imports.after(
-            "distroml.runtime.script.inside.elastic.run", lambda _: self._line.tell("Elastic")
-        )
 
     def guard_files(self, directory: str) -> None:
         """Start tracking this process's writes. In a replacement process and its children, back up files for later
@@ -469,8 +467,8 @@ class Rank:
         if not self._boundaries.saves.paths:  # a save in the background would stall the training
             self._boundaries.await_agreement()
 
-    def snapshot_taken(self, every: int, rereading_s: float) -> None:
-        self._line.tell("InMemory", every, round(rereading_s))
+    def snapshot_taken(self, every: int, rereading_s: float, *, is_estimate: bool) -> None:
+        self._line.tell("InMemory", every, round(rereading_s), is_estimate)
 
     def log(self, values: dict[str, float], step: int | None) -> None:
         self._wait("logs metrics")
@@ -649,11 +647,9 @@ def _has_framework() -> bool:
 
 
 def _with_detachable_groups(meet: Callable[..., Any]) -> Callable[..., Any]:
-    try:
-        hooks = importlib.import_module("distroml.runtime.script.inside.warm.groups.hooks")
-    except Exception:  # the script may have another version of DistroML, or of torch
-        return meet
-    return functools.partial(hooks.init_process_group, meet)
+    with contextlib.suppress(Exception):  # it may have another version of DistroML, or of torch
+        meet = importlib.import_module(os.environ[FRONTS]).with_detachable_groups(meet)
+    return meet
 
 
 def _is_started_by_script() -> bool:

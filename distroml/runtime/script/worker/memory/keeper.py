@@ -15,14 +15,14 @@ from pathlib import Path
 
 import msgspec
 
-from distroml.runtime.script.inside.memory.arenas.arena import Arena
-from distroml.runtime.script.inside.memory.arenas.keepers import (
+from distroml.runtime.script.inside.restore.rollback.arenas.arena import Arena
+from distroml.runtime.script.inside.restore.rollback.arenas.keepers import (
     TIMEOUT_S,
     close,
     receive,
     short_path,
 )
-from distroml.runtime.script.inside.memory.plans import Seat
+from distroml.runtime.script.inside.restore.rollback.plans import RankInfo
 
 
 class Keeper:
@@ -32,8 +32,8 @@ class Keeper:
     """
 
     def __init__(self, directory: Path, worker: int) -> None:
-        self.seat: Callable[[], Seat | None] = lambda: None
-        """A callback that returns the rank's identity and topology (``Seat``) in this generation.
+        self.rank_info: Callable[[], RankInfo | None] = lambda: None
+        """A callback that returns the rank's identity and topology (``RankInfo``) in this generation.
 
         It is lazy, because few scripts need the result.
         """
@@ -75,4 +75,4 @@ class Keeper:
                     client.send(b"kept")
                 else:
                     close(files)
-                    socket.send_fds(client, [msgspec.msgpack.encode(self.seat())], self._files)
+                    socket.send_fds(client, [msgspec.msgpack.encode(self.rank_info())], self._files)

@@ -9,10 +9,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from distroml.runtime.script.inside.memory.arenas.arena import Arena
-from distroml.runtime.script.inside.memory.arenas.keepers import close, short_path
-from distroml.runtime.script.inside.memory.kept import wire
-from distroml.runtime.script.inside.memory.plans import Label
+from distroml.runtime.script.inside.restore.rollback.arenas.arena import Arena
+from distroml.runtime.script.inside.restore.rollback.arenas.keepers import close, short_path
+from distroml.runtime.script.inside.restore.rollback.kept import wire
+from distroml.runtime.script.inside.restore.rollback.plans import Label
 
 WITHDRAWAL_S: Final = 1.0
 """How long the ranks get to stop holding signals."""

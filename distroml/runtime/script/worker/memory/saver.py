@@ -19,8 +19,8 @@ from distroml.runtime.control.messages import Join, WorkerPlan
 from distroml.runtime.control.worker_side.barriers import BarrierTimeout, NotMet
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.control.worker_side.link import ControlLink
-from distroml.runtime.script.inside.memory import plans
-from distroml.runtime.script.inside.memory.kept import wire
+from distroml.runtime.script.inside.restore.rollback import plans
+from distroml.runtime.script.inside.restore.rollback.kept import wire
 from distroml.runtime.script.worker.memory import writing
 from distroml.runtime.script.worker.memory.keeper import Keeper
 from distroml.runtime.script.worker.memory.listener import Listener, socket_of
@@ -274,8 +274,12 @@ class StateSaver:
         return bool(labels) and is_own and self._has_buddy()
 
     def _has_buddy(self) -> bool:
-        seat = self._keeper.seat()
-        return seat is not None and seat.domains[seat.buddies[seat.rank]] != seat.domains[seat.rank]
+        rank_info = self._keeper.rank_info()
+        return (
+            rank_info is not None
+            and rank_info.domains[rank_info.buddies[rank_info.rank]]
+            != rank_info.domains[rank_info.rank]
+        )
 
 
 class _Turn:

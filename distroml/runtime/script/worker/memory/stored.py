@@ -18,8 +18,8 @@ from distroml.runtime.checkpoint.kept.folder import StateFolder
 from distroml.runtime.checkpoint.kept.format import Origin, State, StateName
 from distroml.runtime.control.messages import KeepState, NeedState, WorkerPlan
 from distroml.runtime.control.worker_side.file_requests import Supply
-from distroml.runtime.script.inside.memory.arenas.arena import Arena
-from distroml.runtime.script.inside.memory.plans import Label
+from distroml.runtime.script.inside.restore.rollback.arenas.arena import Arena
+from distroml.runtime.script.inside.restore.rollback.plans import Label
 from distroml.runtime.script.worker.memory import writing
 from distroml.runtime.storage.blobs.local.directory import BlobDirectory, MissingBlob
 from distroml.runtime.workspace.workdir.backup.versions import Versions

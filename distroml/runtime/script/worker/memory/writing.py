@@ -10,9 +10,9 @@ from distroml.errors import DistroMLError
 from distroml.runtime.checkpoint.kept import format
 from distroml.runtime.checkpoint.kept.folder import DAMAGE, StateFolder
 from distroml.runtime.checkpoint.kept.format import Header, Origin, State, StateName
-from distroml.runtime.script.inside.memory import plans
-from distroml.runtime.script.inside.memory.arenas.arena import Arena
-from distroml.runtime.script.inside.memory.plans import Label
+from distroml.runtime.script.inside.restore.rollback import plans
+from distroml.runtime.script.inside.restore.rollback.arenas.arena import Arena
+from distroml.runtime.script.inside.restore.rollback.plans import Label
 from distroml.runtime.storage.stores.interface import Buffer
 
 

@@ -23,7 +23,7 @@ from distroml.runtime.script.inside.injected.hooks import switches, table
 from distroml.runtime.script.inside.injected.in_place.originals import Originals
 from distroml.runtime.script.inside.injected.workdir.undo import moves, rollback, segments
 from distroml.runtime.script.inside.injected.workdir.undo.aside import Aside
-from distroml.runtime.script.inside.memory.kept.wire import SOCKET_VARIABLE
+from distroml.runtime.script.inside.restore.rollback.kept.wire import SOCKET_VARIABLE
 from distroml.runtime.script.worker.memory.listener import socket_of
 from distroml.runtime.script.worker.processes import torchrun_env
 from distroml.runtime.script.worker.processes.addresses import LastStart

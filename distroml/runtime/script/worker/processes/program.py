@@ -22,6 +22,8 @@ from distroml.common.host.process_tree import descendants_of
 from distroml.common.text.losses import MAX_KINDS
 from distroml.errors import InvalidSpec
 from distroml.model.layout.script_facts import Risk
+from distroml.model.layout.script_plan import Observed
+from distroml.runtime.script.inside import fronts
 from distroml.runtime.script.inside.injected import line
 from distroml.runtime.script.inside.injected.sources import MAX_FILES
 from distroml.runtime.script.inside.injected.streams import identity
@@ -49,6 +51,7 @@ from distroml.runtime.script.worker.progress.pipe import (
     LostPeer,
     Met,
     News,
+    Observes,
     PrefersSave,
     ProgressPipe,
     Recorded,
@@ -181,7 +184,7 @@ class Program:
         self._late: dict[str, str] = {}
         self._place: dict[str, str] = {}
         self.has_met = self.has_caught_up = self.is_elastic = False
-        self.first_top: int | None = None
+        self.first_boundary: int | None = None
         """The number of completed steps when the process reached its first step boundary."""
         self.risk: Risk | None = None
         self.new_risks: deque[Risk] = deque(maxlen=MAX_KINDS)
@@ -190,7 +193,8 @@ class Program:
         self.elastic_loop: ElasticLoop | None = None
         self.snapshot_interval: int | None = None
         """The interval reported by ``InMemory``, or None unless the script restarts from memory."""
-        self.rereading_s = 0
+        self.rereading_s, self.is_interval_estimate = 0, False
+        self.observed = Observed()
         self.code: dict[str, Imported] = {}
         """The first version of each file that its processes have imported, by name."""
         self.reimported: set[str] = set()
@@ -347,7 +351,7 @@ class Program:
             elif isinstance(message, Met):
                 self.has_met = True
             elif isinstance(message, CaughtUp):
-                self.has_caught_up, self.first_top = True, message.step
+                self.has_caught_up, self.first_boundary = True, message.step
             elif isinstance(message, AtRisk):
                 self.risk = Risk(message.reason, message.advice) if message.reason else None
                 self.new_risks += filter(None, [self.risk])
@@ -370,6 +374,9 @@ class Program:
                     message.every_n_steps,
                     message.rereading_s,
                 )
+                self.is_interval_estimate = message.is_estimate
+            elif isinstance(message, Observes):
+                self.observed = Observed(message.front, message.name, message.sharding)
             elif isinstance(message, Elastic):
                 self.is_elastic = True
             elif isinstance(message, Waits):
@@ -452,6 +459,7 @@ class Program:
         path = filter(None, [_STARTUP, launch.environment.get("PYTHONPATH")])
         own = {
             line.DIRECTORY: str(self.generation_lock.directory),
+            line.FRONTS: fronts.__name__,
             "PYTHONPATH": os.pathsep.join(path),
             _ERROR_FILE: str(self.error_file),
         }

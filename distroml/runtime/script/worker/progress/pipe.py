@@ -15,6 +15,7 @@ from msgspec import Meta, Struct
 from distroml.common.decoders import JsonDecoder
 from distroml.model.jobs.evidence.ends import Disk
 from distroml.model.jobs.evidence.warnings import NotFinite, Pace
+from distroml.model.layout.script_plan import Front
 from distroml.runtime.script.inside.injected.line import BELL
 from distroml.runtime.script.inside.log import LAST_STEP
 
@@ -190,6 +191,14 @@ class CaughtUp(_News, frozen=True):
     step: _Step | None = None
 
 
+class Observes(_News, frozen=True):
+    """The script's controller has learned more about it. The fields are as in ``Observed``."""
+
+    front: Front
+    name: str
+    sharding: str
+
+
 class Elastic(_News, frozen=True):
     """The script uses ``distroml.elastic``, which has its own recovery."""
 
@@ -207,6 +216,8 @@ class InMemory(_News, frozen=True):
     every_n_steps: _Step
     rereading_s: _Step = 0
     """How long a restart would read data again to reach this snapshot."""
+    is_estimate: bool = False
+    """Whether the interval has yet to be measured."""
 
 
 class Counted(_News, frozen=True):
@@ -297,6 +308,7 @@ News = (
     | FallsBack
     | AtRisk
     | CaughtUp
+    | Observes
     | Elastic
     | ElasticLoop
     | InMemory

@@ -9,7 +9,9 @@ from msgspec.structs import replace
 from distroml.common.text.losses import NO_SNAPSHOTS
 from distroml.model.layout.protection import rereading
 from distroml.model.layout.script_facts import Recovery, Resumption, ScriptFact, StoredSave
+from distroml.model.layout.script_plan import Front, Observed, Plan, plan_of
 from distroml.runtime.script.inside.injected.line import STATE_SOCKET
+from distroml.runtime.script.inside.options import options_in
 from distroml.runtime.script.worker.processes.program import Program
 from distroml.runtime.script.worker.progress.resuming import resumption_shown
 from distroml.runtime.script.worker.progress.tracker import ScriptProgress
@@ -58,6 +60,7 @@ class RecoveryEvidence:
             has_state_dir=is_launched and STATE_SOCKET in program.launch.environment,
             has_framework=program.has_framework,
             other_save=other,
+            plan=_plan(program, fact),
         )
 
     def _assess(
@@ -87,6 +90,7 @@ class RecoveryEvidence:
                 save=save,
                 resumption=resumption,
                 copy_every_n_steps=interval or 1,
+                is_interval_estimate=program.is_interval_estimate,
                 rereading_s=_long_rereading_s(program),
             )
         return ScriptFact(
@@ -132,6 +136,20 @@ class RecoveryEvidence:
                 known.setdefault(self._save.modified_ns, self._save.step)
             self._looked_at, self._save = looked_at, times.newest(stored, known)
         return self._save
+
+
+def _plan(program: Program, fact: ScriptFact) -> Plan | None:
+    """Return the plan of the script's controller, or of what the worker sees of a script that has none."""
+    observed = program.observed
+    if program.elastic_loop is not None:
+        observed = Observed(Front.ELASTIC)
+    elif observed.front is Front.NONE and (program.has_framework or program.has_caught_up):
+        observed = Observed(Front.FRAMEWORK)
+    if fact.risk is not None and fact.recovery in (Recovery.RESTART, Recovery.UNKNOWN):
+        observed = replace(observed, obstacle=fact.risk.reason)
+    elif fact.recovery is Recovery.UNKNOWN:
+        return None
+    return plan_of(options_in(program.launch.environment), observed)
 
 
 def _long_rereading_s(program: Program) -> int:

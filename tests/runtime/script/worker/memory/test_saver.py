@@ -12,7 +12,7 @@ import pytest
 import tests
 from distroml.local_cluster import LocalCluster
 from tests.integration.jobs import until_status
-from tests.runtime.script.inside.memory.runs import Steps, digest_under_torchrun
+from tests.runtime.script.inside.restore.rollback.runs import Steps, digest_under_torchrun
 from tests.scripts.runs import ENVIRONMENT, PATIENCE_S, PATIENT, Run
 from tests.warm.client import warm
 

@@ -10,9 +10,9 @@ from distroml.errors import CorruptCheckpoint, StoreError
 from distroml.runtime.checkpoint.kept import format
 from distroml.runtime.checkpoint.kept.folder import StateFolder
 from distroml.runtime.checkpoint.kept.format import Origin
-from distroml.runtime.script.inside.memory import plans
-from distroml.runtime.script.inside.memory.arenas.arena import Arena
-from distroml.runtime.script.inside.memory.plans import Holding, Label, Offer
+from distroml.runtime.script.inside.restore.rollback import plans
+from distroml.runtime.script.inside.restore.rollback.arenas.arena import Arena
+from distroml.runtime.script.inside.restore.rollback.plans import Holding, Label, Offer
 from distroml.runtime.script.worker.memory import writing
 from distroml.runtime.script.worker.memory.writing import Destination, Dropped
 from tests.runtime.storage.stores.conftest import aws, s3_server  # noqa: F401

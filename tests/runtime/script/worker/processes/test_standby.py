@@ -241,7 +241,7 @@ def test_the_hooks_for_recovery_in_place_do_not_keep_torch_from_being_preloaded(
     source = """
         import os, sys
         os.environ['MASTER_ADDR']
-        print('torch' in sys.modules, 'distroml.runtime.script.inside.in_place.session' in sys.modules)
+        print('torch' in sys.modules, 'distroml.runtime.script.inside.restore.replay.session' in sys.modules)
         import torch
     """
     scene.run(scene.standing_by(source, after=source))

@@ -196,7 +196,7 @@ ELSEWHERE = {
     f"{_SCHEDULING}/topology/test_choice.py": "topology.pack topology.spread topology.required",
     "runtime/integrations/trackers/test_credentials.py": "tracking.mlflow.url tracking.mlflow.username tracking.mlflow.secret",
     "runtime/integrations/trackers/test_following.py": "tracking.wandb.secret",
-    "runtime/script/inside/in_place/test_cluster.py": "in_place",
+    "runtime/script/inside/restore/replay/test_cluster.py": "in_place",
     "runtime/script/test_jobs.py": "script on_restart standby env code",
     "runtime/training/communication/test_device.py": "distributed.backend",
     "runtime/training/frameworks/test_loading.py": "framework",

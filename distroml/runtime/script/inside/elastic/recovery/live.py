@@ -19,7 +19,7 @@ from distroml.common.decoders import decode_msgpack
 from distroml.model.layout.pieces import COMMON
 from distroml.runtime.script.inside.elastic.peers import gather
 from distroml.runtime.script.inside.elastic.state.snapshot import Snapshot
-from distroml.runtime.script.inside.shared.snapshots.digests import DIGEST_BYTES, ROW_WORDS
+from distroml.runtime.script.inside.state.capture.digests import DIGEST_BYTES, ROW_WORDS
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 from distroml.runtime.training.communication.staging import on_host

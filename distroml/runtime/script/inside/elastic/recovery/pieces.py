@@ -16,7 +16,7 @@ from distroml.runtime.checkpoint.format.manifest import MODEL_PREFIX, STRATEGY_P
 from distroml.runtime.script.inside.elastic.peers import gather
 from distroml.runtime.script.inside.elastic.recovery.state import State
 from distroml.runtime.script.inside.elastic.state.snapshot import ByPiece, Snapshot
-from distroml.runtime.script.inside.shared.snapshots.memory import host_copies
+from distroml.runtime.script.inside.state.capture.memory import host_copies
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.device import CPU
 from distroml.runtime.training.gradients.compression.feedback import ErrorFeedback

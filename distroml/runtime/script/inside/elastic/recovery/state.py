@@ -19,10 +19,10 @@ from distroml.runtime.script.inside.elastic.recovery.buffers import Buffers
 from distroml.runtime.script.inside.elastic.registry import Registry
 from distroml.runtime.script.inside.elastic.state import values
 from distroml.runtime.script.inside.elastic.state.snapshot import ByPiece, Snapshot
-from distroml.runtime.script.inside.shared.snapshots import addresses
-from distroml.runtime.script.inside.shared.snapshots.memory import Memory, host_copies
-from distroml.runtime.script.inside.shared.snapshots.optimizers import loads_as_usual
-from distroml.runtime.script.inside.shared.snapshots.randomness import Randomness
+from distroml.runtime.script.inside.state.capture import addresses
+from distroml.runtime.script.inside.state.capture.memory import Memory, host_copies
+from distroml.runtime.script.inside.state.capture.optimizers import loads_as_usual
+from distroml.runtime.script.inside.state.capture.randomness import Randomness
 from distroml.runtime.training.communication.device import CPU
 from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
 from distroml.runtime.training.state import serialization

@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 from distroml.errors import DistroMLError
-from distroml.runtime.script.inside.shared.snapshots import plain_bytes
+from distroml.runtime.script.inside.state.capture import plain_bytes
 from distroml.runtime.training.state.values.stateful import has_state_dict
 
 _CONTAINERS = (dict, list, set, deque, Tensor, np.ndarray)

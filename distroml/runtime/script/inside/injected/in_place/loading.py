@@ -10,7 +10,7 @@ import importlib
 import os
 
 from ..hooks import switches, table
-from ..line import DIRECTORY, IN_PLACE, LOG_CLAIMS
+from ..line import DIRECTORY, FRONTS, IN_PLACE, LOG_CLAIMS
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -18,9 +18,6 @@ if TYPE_CHECKING:
 
     from ..hooks.imports import Imports
     from ..workdir.boundaries import Boundaries
-
-_PACKAGE = "distroml.runtime.script.inside.in_place"
-_FROM_MEMORY = "distroml.runtime.script.inside.memory.frameworks"
 
 
 def watch(imports: Imports, boundaries: Boundaries, falls_back: Callable[[str], None]) -> None:
@@ -31,8 +28,7 @@ def watch(imports: Imports, boundaries: Boundaries, falls_back: Callable[[str], 
 
     def install(torch: object) -> None:
         try:
-            importlib.import_module(_PACKAGE).install()
-            importlib.import_module(_FROM_MEMORY).install()
+            importlib.import_module(os.environ[FRONTS]).install()
         except Exception as error:  # another Python or torch may fail in any way
             falls_back(_reason(error, getattr(torch, "__version__", "?")))
 
@@ -55,7 +51,7 @@ def _record_open_files(imports: Imports, boundaries: Boundaries, directory: str)
 
 def _reason(error: Exception, torch_version: str) -> str:
     missing = error.name if isinstance(error, ModuleNotFoundError) else None
-    if missing and f"{_PACKAGE}.".startswith(f"{missing}."):
+    if missing and f"{os.environ[FRONTS]}.".startswith(f"{missing}."):
         return (
             "its Python lacks the node's distroml; name that Python, 3.11 or later, with --python"
         )

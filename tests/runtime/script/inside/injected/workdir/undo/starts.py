@@ -18,9 +18,9 @@ from distroml.runtime.script.inside.injected.workdir import events
 from distroml.runtime.script.inside.injected.workdir.undo import moves, rollback, segments
 from distroml.runtime.script.inside.injected.workdir.undo.aside import Aside
 from distroml.runtime.script.inside.injected.workdir.undo.recorder import Recorder
-from distroml.runtime.script.inside.memory.files.keeper import Files
-from distroml.runtime.script.inside.shared.edits.places import Places
-from distroml.runtime.script.inside.shared.variables.changes import adopted_names
+from distroml.runtime.script.inside.restore.rollback.files.keeper import Files
+from distroml.runtime.script.inside.state.edits.places import Places
+from distroml.runtime.script.inside.state.variables.changes import adopted_names
 from distroml.runtime.workspace.workdir.detection.leases import file_time_ns
 
 KILLED, FAILED = 9, 1

@@ -1,0 +1,255 @@
+"""The controller of a script's process: it follows the run's plan, and is what the fronts call.
+
+A front reports what it observes, and ``plan_of`` makes the plan of that and of the options. A marked loop then gets
+its rollback from ``begin_loop``. A framework's calls go to the ``Recovery`` that the plan asks for: replay's
+``session``, ``ReplayWithSnapshots`` or ``Rollback``. They are harmless if the plan is a restart.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from typing import Any, NoReturn, Protocol, TypeVar
+
+from msgspec.structs import replace
+
+from distroml.model.layout.script_plan import Front, Observed, Restore, plan_of
+from distroml.runtime.script.inside import log, rehearsal
+from distroml.runtime.script.inside.controller.replay import ReplayWithSnapshots
+from distroml.runtime.script.inside.controller.resuming import OwnSave
+from distroml.runtime.script.inside.controller.rollback import Rollback
+from distroml.runtime.script.inside.options import options_in
+from distroml.runtime.script.inside.restore.replay.loop import ResumePoint
+from distroml.runtime.script.inside.restore.replay.session import session
+from distroml.runtime.script.inside.restore.rollback.warm import loop as warm
+from distroml.runtime.script.inside.restore.rollback.warm.loop import WarmLoop
+from distroml.runtime.script.inside.state import alone
+from distroml.runtime.script.inside.state.capture.byte_logs import ByteLog
+from distroml.runtime.script.inside.state.capture.stateful import Accessors, Stateful
+from distroml.runtime.script.inside.state.inventory import Inventory
+from distroml.runtime.script.inside.state.variables.changes import Changes
+
+__all__ = ["Accessors", "ByteLog", "Changes", "Inventory", "ResumePoint", "Stateful"]
+"""The types that a front needs, besides the functions of this module."""
+
+T = TypeVar("T")
+
+
+class Recovery(Protocol):
+    """A recovery mechanism. Each member implements this module's function of the same name."""
+
+    keeps_survivors: bool
+
+    @property
+    def is_between_steps(self) -> bool: ...
+    @property
+    def is_active(self) -> bool: ...
+    def fall_back(self, reason: str) -> None: ...
+    def restart(self, reason: str) -> NoReturn: ...
+    def leave(self, reason: str) -> None: ...
+    def resume_point(self) -> ResumePoint | None: ...
+    def steer(self) -> ResumePoint | None: ...
+    def step_boundary(self, step: int, state: Inventory, position: Any) -> None: ...
+    def before_last_step(self) -> None: ...
+    def end_of_training(self) -> None: ...
+    def before_save(self) -> None: ...
+    def check_for_saves(self) -> None: ...
+    def weights_loaded(self) -> None: ...
+    def decide(self, value: T) -> T: ...
+
+
+alone.why_unguarded = lambda: session.reason
+_recovery: Recovery = session
+_observed = Observed()
+_own_save: OwnSave = int
+
+
+def observe_framework(name: str, own_save: OwnSave = int) -> None:
+    """Announce a framework's loop, before asking for its ``resume_point``. All ranks must call this."""
+    global _own_save
+    _own_save = own_save
+    _observe(front=Front.FRAMEWORK, name=name)
+
+
+def observe_sharding(name: str) -> None:
+    """Announce that a framework shards its model with ``name``, such as "FSDP". All ranks call this before their first step.
+
+    If it is called before ``init_process_group``, torch's own process groups are used.
+    """
+    _observe(front=Front.FRAMEWORK, sharding=name)
+
+
+def begin_loop(name: str, every: int | None, obstacle: str = "") -> WarmLoop | None:
+    """Begin the rollback of a script's own loop, or return None if it can take no snapshots. All ranks decide the same.
+
+    Args:
+        name: the function that marks the loop.
+        every: the interval that the script has asked for.
+        obstacle: a reason against snapshots that the front knows.
+    """
+    if not log.begins_loop():
+        return None
+    _observe(front=Front.LOOP, name=name)
+    return warm.begin(every, obstacle)
+
+
+def _observe(**facts: Any) -> None:
+    """Add to what is known about the script, and switch to the recovery of the plan that follows."""
+    global _observed, _recovery
+    if _observed.front is Front.LOOP:  # a framework that it uses later does not take over
+        return
+    _observed, options = replace(_observed, **facts), options_in(os.environ)
+    log.observed(_observed.front, _observed.name, _observed.sharding)
+    is_loop = _observed.front is Front.LOOP
+    # A single rank never has a session, which is no obstacle to a rollback.
+    is_replay_over = not is_loop and _recovery.keeps_survivors and options.ranks > 1
+    plan = plan_of(options, replace(_observed, obstacle=session.reason * is_replay_over))
+    if is_loop:
+        if options.in_place:
+            _recovery.leave(f"{plan.reason}, which restarts all ranks from memory")
+    elif plan.restore is Restore.ROLLBACK and _recovery.keeps_survivors:
+        if log.begins_loop():
+            _recovery = Rollback(lambda: _own_save())
+            rehearsal.decline(f"{plan.reason}, so all of its ranks restart after a failure")
+        session.fall_back(plan.reason)
+    elif plan.takes_snapshots and _recovery is session:
+        _recovery = ReplayWithSnapshots(lambda: _own_save())
+
+
+def rolls_back() -> bool:
+    """Return whether a framework's failure restarts all ranks from a memory snapshot."""
+    return not _recovery.keeps_survivors
+
+
+def is_active() -> bool:
+    """Return whether recovery in place or from memory is set up, and has not been disabled on this rank."""
+    return _recovery.is_active
+
+
+def fall_back(reason: str) -> None:
+    """Disable recovery in place and log ``reason``, so that a failure restarts the script.
+
+    If it is called before ``init_process_group``, torch's own process groups are used.
+    """
+    if _observed.front is Front.NONE:  # a single rank has no session that would report the reason
+        _observe(front=Front.FRAMEWORK)
+    _recovery.fall_back(reason)
+
+
+def restart(reason: str) -> NoReturn:
+    """Restart all ranks from the script's own checkpoint.
+
+    Raises:
+        DistroMLError: the rendezvous has not taken place.
+    """
+    _recovery.restart(reason)
+
+
+def resume_point() -> ResumePoint | None:
+    """Return the point at which this replacement process must resume, or None if there is none or it was reached.
+
+    A standby process that rehearses waits here until a rank is lost.
+    """
+    return _recovery.resume_point()
+
+
+def is_resuming() -> bool:
+    """Return whether this process is on its way to a ``resume_point``, without ending a rehearsal."""
+    return is_rehearsing() or resume_point() is not None
+
+
+def is_rehearsing() -> bool:
+    """Return whether this is a standby process that runs the script's setup before any rank is lost."""
+    return session.is_rehearsing
+
+
+def note_input(value: object) -> None:
+    """Offer what the present step computes on, so that a rehearsal can get a copy from ``dry_inputs``."""
+    if (loop := session.active_loop) is not None:
+        loop.recorder.note_input(value)
+
+
+def dry_inputs() -> Iterator[Any]:
+    """Yield the input of each dry step of a rehearsal. From now on, its collectives complete as after ``steer``."""
+    return session.dry_inputs()
+
+
+def steer() -> ResumePoint | None:
+    """Declare that a replacement process now skips ahead to its ``resume_point``, and return that point.
+
+    Until its ``step_boundary``, its collectives complete locally, as if all ranks had sent the same data.
+    """
+    return _recovery.steer()
+
+
+def step_boundary(step: int, state: Inventory, position: Any = None) -> None:
+    """Mark a step boundary, at which the state is captured, or restored in a replacement process.
+
+    All ranks call this before each step, when no accumulated gradient is needed any more.
+
+    Args:
+        step: the number of completed steps.
+        position: a small, comparable value that ``resume_point`` returns along with the step.
+    """
+    _recovery.step_boundary(step, state, position)
+
+
+def before_last_step() -> None:
+    """Announce that the next step boundary is the last one, so that a failure after the training loses only a step.
+
+    All ranks must call this, or none.
+    """
+    _recovery.before_last_step()
+
+
+def end_of_training() -> None:
+    """Announce the end of the loop. Survivors compare their weights with their next collective, or else at the script's exit."""
+    _recovery.end_of_training()
+
+
+def before_save() -> None:
+    """Prepare for a checkpoint that the script is about to save. All ranks must call this.
+
+    Survivors compare their weights, so that no restart resumes from weights on which they disagree. Ranks that restart
+    from memory take a memory snapshot at the next step boundary, so that it is never older than the checkpoint.
+    """
+    _recovery.before_save()
+
+
+def check_for_saves() -> None:
+    """Run ``before_save`` if any rank has saved on its own.
+
+    All ranks call this before a step boundary. Until that boundary, such a save counts as unfinished.
+    """
+    _recovery.check_for_saves()
+
+
+def weights_loaded() -> None:
+    """Record a checksum of weights that were just loaded. All ranks must call this.
+
+    The weights may differ between ranks, but a newcomer's must equal those of the rank that it replaces.
+    """
+    _recovery.weights_loaded()
+
+
+def is_replaying() -> bool:
+    """Return whether this process is replaying a step that the lost rank had finished, including its files."""
+    return (loop := session.active_loop) is not None and loop.is_replaying
+
+
+def has_rewound_logs() -> bool:
+    """Return whether this process has rewound a log file, so that replayed steps must log again."""
+    return session.logs is not None and session.logs.were_rewound
+
+
+def is_between_steps() -> bool:
+    """Return whether no DDP backward pass has run since the last step boundary or optimizer step."""
+    return _recovery.is_between_steps
+
+
+def decide(value: T) -> T:
+    """Broadcast rank 0's ``value``, and return it once all ranks have it.
+
+    During a replay, a newcomer gets the value that the lost rank got, regardless of its own.
+    """
+    return _recovery.decide(value)

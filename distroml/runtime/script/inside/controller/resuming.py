@@ -1,0 +1,53 @@
+"""How a framework's training finds its memory snapshot, and what of it the snapshot holds."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+from distroml.runtime.script.inside.restore.rollback.blobs.tensors import State
+from distroml.runtime.script.inside.restore.rollback.training import Training
+from distroml.runtime.script.inside.state.edits import schedules
+from distroml.runtime.script.inside.state.inventory import Inventory
+from distroml.runtime.script.inside.state.variables.changes import Changes
+
+OwnSave = Callable[[], int]
+"""Returns the step of the checkpoint that the script has asked to resume from, or 0."""
+
+
+class Place(NamedTuple):
+    """The position of a snapshot. It is stored as a plain tuple, so that a saved state does not name this class."""
+
+    boundary: int
+    """The number of step boundaries passed across all restarts."""
+    position: Any
+    decisions: list[bytes]
+    """The results of ``controller.decide`` before the first step, such as the folder for logs."""
+
+
+def state_of(
+    inventory: Inventory, on_scan: Callable[[Changes], None] = lambda changes: None
+) -> State:
+    """Return what snapshots hold of an inventory. Replay later adds parts to the original, which are left out."""
+    for name, part in inventory.own.items():
+        schedules.note(("__main__", name), part)
+    return State(replace(inventory, on_scan=on_scan))
+
+
+def recover(training: Training, own_save: OwnSave) -> Place | None:
+    """Select the snapshot to resume from, unless the script is about to load a later save of its own."""
+    training.verifier.watch_loaders()
+    training.recover(training.agree(_step_of(own_save), min) if training.keeps_state else 0)
+    if training.label is None:
+        return None
+    place = Place(*training.position())
+    return place._replace(decisions=[]) if training.is_branch else place
+
+
+def _step_of(own_save: OwnSave) -> int:
+    # The framework reports a missing or damaged checkpoint, if it comes to loading it.
+    with suppress(Exception):
+        return own_save()
+    return 0

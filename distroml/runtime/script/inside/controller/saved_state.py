@@ -1,0 +1,211 @@
+"""A ``Training`` for one generation of ranks that recover in place. The loss of a rank ends it, but not the script."""
+
+from __future__ import annotations
+
+import pickle
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from distroml.runtime.control.worker_side.console import say
+from distroml.runtime.script.inside import log
+from distroml.runtime.script.inside.groups import timeouts
+from distroml.runtime.script.inside.restore.replay.collectives.peers import Peers
+from distroml.runtime.script.inside.restore.replay.loop import RANKS_DIFFER, REPLAY_DIFFERS
+from distroml.runtime.script.inside.restore.replay.session import session
+from distroml.runtime.script.inside.restore.rollback.files.keeper import Files, Saved
+from distroml.runtime.script.inside.restore.rollback.kept.loading import Loader
+from distroml.runtime.script.inside.restore.rollback.network.links import Card, Links
+from distroml.runtime.script.inside.restore.rollback.network.peers import Meeting
+from distroml.runtime.script.inside.restore.rollback.notes import Notes
+from distroml.runtime.script.inside.restore.rollback.pace import Pace
+from distroml.runtime.script.inside.restore.rollback.plans import RankInfo
+from distroml.runtime.script.inside.restore.rollback.training import (
+    Reports,
+    Training,
+    begin,
+    report,
+)
+from distroml.runtime.script.inside.state.edits.places import Places
+from distroml.runtime.training.communication.backends.gloo import RankGroup
+from distroml.runtime.training.communication.rendezvous import CollectiveBroken
+
+MAX_WARNINGS: Final = 4
+_RISKS_TO_SURVIVORS: Final = ("replicas", "collectives")
+"""The sources of ``log.at_risk`` that leave a snapshot complete."""
+
+
+def connect(group: RankGroup, reports: Reports) -> SnapshotsInReplay | None:
+    """Return the snapshots of the ranks of ``group``, or None if any of them can take none. All ranks call this."""
+    meeting = _Generation(group)
+    try:
+        training = begin(None, make=partial(SnapshotsInReplay, meeting, reports))
+    except (CollectiveBroken, OSError) as error:
+        meeting.abort(str(error))
+        if not group.broken:  # else the next generation tries again
+            reports.obstacle(f"its ranks cannot set up snapshots ({error})")
+        return None
+    if isinstance(training, SnapshotsInReplay):
+        return training
+    report("")  # survivors are at no risk
+    reports.obstacle("its worker keeps no snapshots")
+    meeting.decline()
+    return None
+
+
+def why_disproved(rank_info: RankInfo) -> str:
+    """Return why the recovery that was just given up speaks against all snapshots, or an empty string.
+
+    Without a save of its own, a script whose replay has differed would have to begin again.
+    """
+    if RANKS_DIFFER in rank_info.given_up:
+        return "a snapshot may hold the weights on which the ranks have differed"
+    if REPLAY_DIFFERS in rank_info.given_up and rank_info.has_save:
+        return "a snapshot would lack the same state as the new process"
+    return ""
+
+
+class QuietReports(Reports):
+    """Leaves the reports on steps and protection to the session, and warns only of what the state directory lacks."""
+
+    def __init__(self) -> None:
+        self._said: set[str] = set()
+
+    def begins(self, completed: Callable[[], int], *, is_resumed: bool) -> None:
+        if is_resumed:
+            log.loop_resumes(completed())
+
+    def stepped(self, step: int) -> None:
+        """Do nothing: the session counts the steps that no failure can undo."""
+
+    def ended(self) -> None:
+        """Do nothing: the session protects the script until its exit."""
+
+    def snapshot_taken(self, pace: Pace, rereading_s: float) -> None:
+        """Do nothing: a failure loses no step, whatever the interval."""
+
+    def await_saves(self) -> None:
+        log.keep_saves()
+
+    def is_at_risk(self) -> bool:
+        if is_at_risk := log.is_at_risk(*_RISKS_TO_SURVIVORS):
+            self.obstacle("a part of it cannot be copied")
+        return is_at_risk
+
+    def obstacle(self, why: str) -> None:
+        if why and why not in self._said and len(self._said) < MAX_WARNINGS:
+            self._said.add(why)
+            say(f"distroml: the script's newer state is not kept: {why}")
+
+
+class _Generation:
+    """The ``Meeting`` of the ranks of ``group``. Their links end with it, so none waits for a lost rank."""
+
+    def __init__(self, group: RankGroup) -> None:
+        self._group, self._peers = group, Peers(group.sub(group.ranks, "snapshots"))
+        self._links: Links | None = None
+
+    def cards(self, links: Links) -> dict[int, Card]:
+        self._links = links
+        self._group.accompany(lambda: self.abort(self._group.broken or ""))
+        if not all(rows := self._peers.gather(pickle.dumps(links.card))):
+            raise CollectiveBroken(f"rank {rows.index(b'')} takes none")
+        return dict(enumerate(map(pickle.loads, rows)))
+
+    def decline(self) -> None:
+        """Tell the ranks that wait in ``cards`` that this one has none."""
+        with suppress(CollectiveBroken):
+            self._peers.gather(b"")
+
+    def abort(self, reason: str) -> None:
+        if self._links is None:
+            self.decline()
+        else:
+            self._links.abort(reason)
+
+    def timeouts_s(self) -> list[float]:
+        return session.timeouts_s()
+
+
+class _SetupFiles(Files):
+    """Rewinds the logs and undoes a restart's setup. An undo log of training would lack what newcomers have done."""
+
+    def capture(self) -> Saved:
+        saved = super().capture()
+        self._recorder.begin_interval(None)
+        return saved
+
+    def roll_back(self, saved: Saved, step: int, places: Places | None = None) -> None:
+        super().roll_back(saved, step, places or Places())
+
+
+class SnapshotsInReplay(Training):
+    """The snapshots that the ranks of one generation take for a state directory.
+
+    After a recovery, they all make a new one, and call ``take_over`` in place of ``recover``.
+    """
+
+    def __init__(
+        self,
+        meeting: Meeting,
+        reports: Reports,
+        directory: Path,
+        rank_info: RankInfo,
+        every: int | None,
+    ) -> None:
+        super().__init__(directory, rank_info, every, meeting)
+        self._reports = reports
+        if recorder := log.undo_log(rank_info.generation):
+            self._files = _SetupFiles(recorder, self.agree)
+            self._keep_tallies()
+
+    @property
+    def is_on_request(self) -> bool:
+        """Whether no snapshot is taken unless the writer asks for one."""
+        return self._keeping is None or self._keeping.terms.only_on_request
+
+    def take_over(self) -> None:
+        """Find the last generation's snapshot, which stays until this one has a newer."""
+        self._snapshots.recover()
+        self.verifier.watch_loaders()
+        self.verifier.recover(None)
+        self.write_notes()
+
+    def resume(self, step: int, position: object = None) -> int:
+        step = super().resume(step, position)
+        if self.is_on_request and self.is_from_store:
+            self._snapshots.clear()
+        return step
+
+    def after(self, completed: int, position: object = None, *, is_due: bool = False) -> None:
+        if self.is_on_request:
+            self._pace.due_step, is_due = log.LAST_STEP, False
+        super().after(completed, position, is_due=is_due)
+
+    def abort(self, reason: str) -> None:
+        """Make all ranks take no more snapshots. The last one stays. Any thread may call this."""
+        self._snapshots.network.links.abort(reason)
+
+    @contextmanager
+    def unless_late(self) -> Iterator[None]:
+        """Skip the rest of the block, and all later snapshots, if a rank is late or lost."""
+        try:
+            yield
+        except CollectiveBroken as error:
+            self._has_given_up = True
+            self.verifier.end()
+            self.abort(str(error))
+            if timeouts.is_timeout(str(error)):
+                self._reports.obstacle("a rank has not come within the script's timeout")
+
+    def _why_suspect(self, known: Notes, loader: Loader | None) -> str:
+        if reason := why_disproved(self.rank_info):
+            known.resumed_step = 0  # so that all kept states give way too
+            return reason
+        if REPLAY_DIFFERS in self.rank_info.given_up:
+            self.say(
+                "the script has no save of its own; from a snapshot, its result may differ from an undisturbed run's"
+            )
+        return super()._why_suspect(known, loader)

@@ -1,0 +1,205 @@
+"""The epoch loop for Accelerate, which marks step boundaries in each epoch's first prepared loader.
+
+A newcomer starts in the epoch of its resume point and runs the loop body up to that loader, which then skips batches.
+"""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from types import FrameType
+from typing import Any, NamedTuple
+
+from torch.utils.data import IterableDataset
+
+from distroml.runtime.script.inside import controller
+from distroml.runtime.script.inside.fronts.frameworks.accelerate.frames import is_at_for
+from distroml.runtime.script.inside.fronts.frameworks.accelerate.state import LoopState
+from distroml.runtime.script.inside.fronts.frameworks.shared.gradients import LeftGradients
+from distroml.runtime.script.inside.fronts.frameworks.shared.hooking import guarded
+from distroml.runtime.script.inside.fronts.frameworks.shared.saves import held_back
+from distroml.runtime.script.inside.injected.hooks.table import IN_PLACE
+from distroml.runtime.script.inside.probing import Need
+from distroml.runtime.script.inside.state import counting
+from distroml.runtime.script.inside.state.capture.optimizers import innermost
+from distroml.runtime.script.inside.state.loaders.batches import Batches
+from distroml.runtime.script.inside.state.loaders.persistent import PersistentLoaders
+from distroml.runtime.script.inside.state.loaders.prepared import PreparedEpoch, why_not_resumable
+
+LOADERS = (
+    Need("accelerate.data_loader:DataLoaderShard.__iter__"),
+    Need("accelerate.data_loader:DataLoaderDispatcher.__iter__"),
+)
+_SAVES = ("save", "save_model", "save_state")
+
+
+class Position(NamedTuple):
+    epoch: int
+    batch: int
+    batches: int | None
+    """The loader's length, which ``skip_first_batches`` reduces, or None for a stream."""
+
+
+class Loop:
+    """The iterable that ``distroml.epochs`` returns when the script recovers in place."""
+
+    def __init__(self, accelerator: Any, numbers: range, frame: FrameType) -> None:
+        self._accelerator, self._numbers, self._frame = accelerator, numbers, frame
+        self._epoch = self._step = 0
+        self._has_begun = self._awaits_loader = False
+        self._persistent = PersistentLoaders()
+        self._pass: PreparedEpoch | None = None
+        self._batches: Batches | None = None
+        """A strong reference that keeps the loader tracked between epochs."""
+        self._checked: set[tuple[object, ...]] = set()
+        self._fast_forwarding = ExitStack()
+        self._own = LoopState(accelerator, frame, controller.Accessors(self._place, self._go_to))
+        models, optimizers = self._own.models(), accelerator._optimizers
+        left = {"gradients": LeftGradients(models)} if len(optimizers) > 1 else {}
+        self._state = controller.Inventory(
+            models, optimizers, own={"loop": self._own}, shared=left, wrappers=accelerator._models
+        )
+        for need in LOADERS:
+            IN_PLACE.steer(*need.place(), self._iterate)
+        innermost(optimizers[0]).register_step_post_hook(self._count_step)
+
+    def __len__(self) -> int:
+        return len(self._numbers)
+
+    def __iter__(self) -> Iterator[int]:
+        numbers = self._numbers
+        if self._has_begun:
+            controller.fall_back("it iterates distroml.epochs a second time")
+        elif (
+            _frames_up_to(self._frame) != [self._frame]
+            or not is_at_for(self._frame)
+            or counting.iterators_that_wait(__package__)
+        ):
+            controller.fall_back(
+                "its loop over epochs is not a plain 'for epoch in distroml.epochs(n):'"
+            )
+        self._has_begun = True
+        if point := controller.steer():
+            numbers = range(point.position.epoch, numbers.stop)
+            self._fast_forwarding.enter_context(counting.enumerate_counts_skipped())
+            self._fast_forwarding.enter_context(
+                held_back(*((type(self._accelerator), name) for name in _SAVES))
+            )
+        try:
+            for self._epoch in numbers:
+                self._awaits_loader = True
+                yield self._epoch
+                if self._awaits_loader:
+                    controller.fall_back("an epoch iterates no loader from accelerator.prepare")
+        finally:  # also after break and return
+            self._awaits_loader = False
+            self._fast_forwarding.close()
+            controller.end_of_training()
+
+    def _count_step(self, *_: object) -> None:
+        self._step += 1
+
+    def _iterate(self, iterate: Callable[[Any], Iterator[Any]], loader: Any) -> Iterator[Any]:
+        trains, self._awaits_loader = self._awaits_loader, False
+        batches = iterate(loader)
+        if trains and controller.is_active():
+            with guarded(f"accelerate:{type(loader).__name__}"):
+                batches = self._follow(loader, batches)
+        if not trains:
+            yield from batches
+            return
+        try:
+            yield from batches
+        finally:  # a function that has returned must not keep its tensors
+            self._own.frames, self._pass = [self._frame], None
+
+    def _follow(self, loader: Any, batches: Any) -> Any:
+        """Wrap ``batches`` to mark step boundaries. Disable recovery in place if the loop or loader is unsupported."""
+        if reason := self._why_not_followed(loader):
+            controller.fall_back(reason)
+            return batches
+        self._pass = epoch = PreparedEpoch(loader, batches)
+        self._batches = epoch.batches
+        return self._train(
+            epoch, None if isinstance(loader.dataset, IterableDataset) else len(loader)
+        )
+
+    def _train(self, epoch: PreparedEpoch, count: int | None) -> Iterator[Any]:
+        taken, is_idle = 0, True
+        while True:
+            if point := controller.resume_point():
+                self._fast_forwarding.close()
+                self._step, taken = point.step, point.position.batch
+                counting.Skipped.count += taken
+                controller.step_boundary(
+                    self._step, self._state, Position(self._epoch, taken, count)
+                )
+            elif count != 0 and not epoch.has_ended and controller.is_between_steps():
+                controller.check_for_saves()
+                accumulated = self._accelerator.gradient_accumulation_steps
+                if count and self._epoch == self._numbers[-1] and taken + accumulated >= count:
+                    controller.before_last_step()
+                controller.step_boundary(
+                    self._step, self._state, Position(self._epoch, taken, count)
+                )
+            step = self._step
+            try:
+                batch = next(epoch.iterator)
+            except StopIteration:
+                break
+            taken += 1
+            yield batch
+            is_idle &= step == self._step and controller.is_between_steps()
+        if is_idle:
+            controller.fall_back(
+                "the first loader that an epoch iterates does not train; evaluate after training"
+            )
+
+    def _why_not_followed(self, loader: Any) -> str | None:
+        """Return why the loop over ``loader`` is unsupported, or None. Also record the script's frames."""
+        frames = _frames_up_to(self._frame)
+        if (
+            not frames
+            or not is_at_for(frames[-1])
+            or any(frame.f_code.co_flags & inspect.CO_GENERATOR for frame in frames)
+        ):
+            return "its batches do not come from a plain 'for batch in loader:', with enumerate and tqdm at most"
+        self._own.frames = frames
+        site = frames[-1].f_code, frames[-1].f_lasti
+        if site not in self._checked:
+            self._checked.add(site)
+            if others := counting.iterators_that_wait(__package__) - {"enumerate"}:
+                return f"its batches pass through {min(others)}, which would count from 0 in a new process"
+        return why_not_resumable(loader)
+
+    def _place(self) -> dict[str, Any]:
+        assert self._pass is not None
+        others = self._persistent.state_dict(but=[self._pass.batches])
+        return {"training": self._pass.state_dict(), "others": others}
+
+    def _go_to(self, place: dict[str, Any]) -> None:
+        assert self._pass is not None
+        self._persistent.load_state_dict(place["others"])
+        self._pass.load_state_dict(place["training"])
+
+
+def _frames_up_to(outermost: FrameType) -> list[FrameType]:
+    """Return the script's stack frames from ``outermost`` inwards, or [] if it is not on the stack.
+
+    Frames of DistroML, torch and progress bars are omitted.
+    """
+    frames: list[FrameType] = []
+    frame: FrameType | None = sys._getframe()
+    while frame is not None:
+        if frame.f_globals.get("__name__", "").partition(".")[0] not in (
+            "distroml",
+            "torch",
+            *counting.PROGRESS_BARS,
+        ):
+            frames.insert(0, frame)
+        if frame is outermost:
+            return frames
+        frame = frame.f_back
+    return []

@@ -1,0 +1,90 @@
+"""The rank-specific state of an Accelerate loop, other than weights and optimizers."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from types import FrameType
+from typing import Any
+
+from torch import nn
+
+from distroml.runtime.script.inside import controller
+from distroml.runtime.script.inside.state.capture.randomness import Randomness
+from distroml.runtime.script.inside.state.variables.carried import NotCarried, Variables
+from distroml.runtime.script.inside.state.variables.frames import Callers
+
+_OF_THE_PROCESS = frozenset(("_dataloader_references_ref", "trackers"))
+
+
+class LoopState:
+    """The loader positions and script variables of one rank of an Accelerate loop.
+
+    Args:
+        place: saves and restores the loaders' positions through ``state_dict`` and ``load_state_dict``.
+    """
+
+    def __init__(self, accelerator: Any, frame: FrameType, place: Any) -> None:
+        self._accelerator, self._place = accelerator, place
+        self.frames = [frame]
+        """The script's stack frames, from the epoch loop to the batch loop."""
+        self._callers = Callers()
+        self._variables = Variables(self._roots, self._apart, self._ignores, self._passes)
+
+    def models(self) -> list[nn.Module]:
+        wrapped = self._accelerator._models
+        return [
+            self._accelerator.unwrap_model(model, keep_torch_compile=False) for model in wrapped
+        ]
+
+    def scan(self, *, is_thorough: bool) -> controller.Changes:
+        return self._variables.scan(is_thorough=is_thorough)
+
+    def state_dict(self) -> dict[str, Any]:
+        return {
+            "iterations": self._passes(),
+            "overflows": [optimizer._is_overflow for optimizer in self._accelerator._optimizers],
+            "place": self._place.state_dict(),
+            "variables": self._variables.state_dict(),
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        for loader, iteration in zip(
+            self._accelerator._dataloaders, state["iterations"], strict=True
+        ):
+            loader.iteration = iteration
+        for optimizer, overflow in zip(
+            self._accelerator._optimizers, state["overflows"], strict=True
+        ):
+            optimizer._is_overflow = overflow
+        with Randomness({}).preserved():
+            # Advancing the loaders both reads and changes variables, so restore those before and after.
+            self._variables.load_what_fits(state["variables"])
+            self._place.load_state_dict(state["place"])
+            try:
+                self._variables.load_state_dict(state["variables"])
+            except NotCarried as error:
+                controller.restart(str(error))
+
+    def _roots(self) -> dict[str, object]:
+        roots: dict[str, object] = {
+            f"model[{index}]": model for index, model in enumerate(self.models())
+        }
+        roots["accelerator"] = self._accelerator
+        roots["gradient_state"] = self._accelerator.gradient_state
+        return roots | self._callers.roots(self.frames)
+
+    def _apart(self) -> Iterator[object]:
+        for model in self._accelerator._models:
+            yield from model.parameters()
+            yield from model.buffers()
+        for optimizer in self._accelerator._optimizers:
+            yield from (optimizer, optimizer.optimizer)
+
+    def _ignores(self, owner: object, name: str) -> bool:
+        if self._callers.is_dead(owner, name):
+            return True
+        is_accelerates = owner is self._accelerator or owner is self._accelerator.gradient_state
+        return is_accelerates and name in _OF_THE_PROCESS
+
+    def _passes(self) -> list[int | None]:
+        return [getattr(loader, "iteration", None) for loader in self._accelerator._dataloaders]

@@ -1,0 +1,175 @@
+"""Hooks that mark step boundaries in Lightning's loop and bring a replacement process to its resume point.
+
+A newcomer runs the normal setup, skips the sanity check, and starts the epoch of its resume point with that epoch's
+hooks. To Lightning this looks like a first start, because its own resume logic repeats or drops batches and
+validations.
+"""
+
+from __future__ import annotations
+
+import sys
+from contextlib import ExitStack
+from functools import partial
+from typing import Any, NamedTuple
+
+from distroml.runtime.script.inside import controller
+from distroml.runtime.script.inside.fronts.frameworks.lightning.checkpoints import step_of
+from distroml.runtime.script.inside.fronts.frameworks.lightning.coverage import (
+    sharding_of,
+    why_not_trainer,
+)
+from distroml.runtime.script.inside.fronts.frameworks.lightning.loggers import agree_on_versions
+from distroml.runtime.script.inside.fronts.frameworks.lightning.state import FitState
+from distroml.runtime.script.inside.fronts.frameworks.shared.gradients import LeftGradients
+from distroml.runtime.script.inside.fronts.frameworks.shared.hooking import Call, Hook
+from distroml.runtime.script.inside.fronts.frameworks.shared.saves import held_back
+from distroml.runtime.script.inside.probing import Need
+
+
+class Position(NamedTuple):
+    """A position in Lightning's loop. Its two epoch counters may differ after resuming from a checkpoint."""
+
+    epochs_completed: int
+    epochs_processed: int
+    batch: int
+
+
+def hooks(package: str) -> dict[Need, Hook]:
+    fit = _Fit(package)
+    trainer, loops = f"{package}.trainer:Trainer", f"{package}.loops"
+    connector = f"{package}.trainer.connectors.checkpoint_connector:_CheckpointConnector"
+    epoch_loop = f"{loops}.training_epoch_loop:_TrainingEpochLoop"
+    return {
+        Need(f"{trainer}._run", ("ckpt_path",)): fit.run,
+        Need(f"{trainer}._Trainer__setup_profiler"): fit.after_meeting,
+        Need(f"{connector}._restore_modules_and_callbacks"): fit.restore,
+        Need(f"{trainer}._run_sanity_check"): fit.check_sanity,
+        Need(f"{loops}.fit_loop:_FitLoop.setup_data"): fit.set_up_data,
+        Need(f"{loops}.evaluation_loop:_EvaluationLoop.setup_data"): fit.set_up_data,
+        Need(f"{loops}.fetchers:_DataFetcher.__iter__"): fit.iterate,
+        Need(f"{loops}.fit_loop:_FitLoop.on_advance_start"): fit.begin_epoch,
+        Need(f"{epoch_loop}.advance"): fit.advance,
+        Need(f"{trainer}.save_checkpoint"): fit.save,
+        Need(f"{loops}.fit_loop:_FitLoop.on_run_end"): fit.end,
+    }
+
+
+class _Fit:
+    """The hooks for the script's single ``fit`` call. Each method wraps one method of Lightning."""
+
+    def __init__(self, package: str) -> None:
+        self._package = package
+        self._has_begun = False
+        self._own: FitState | None = None
+        """The rank-specific state, set while ``fit`` is running with recovery enabled."""
+        self._state: controller.Inventory | None = None
+        self._fast_forwarding = ExitStack()
+
+    def run(self, call: Call) -> None:
+        trainer = call.instance
+        is_fit = trainer.state.fn == "fit"
+        if is_fit:
+            controller.observe_framework("Lightning", partial(step_of, call["ckpt_path"]))
+        is_covered = trainer.world_size > 1 or (is_fit and controller.rolls_back())
+        if is_fit and self._has_begun:
+            controller.fall_back("it calls fit() a second time")
+        elif is_covered and (reason := why_not_trainer(trainer)):
+            controller.fall_back(reason)
+        elif strategy := sharding_of(trainer):
+            controller.observe_sharding(strategy)
+        self._has_begun |= is_fit
+        try:
+            call()
+        finally:
+            if is_fit:
+                self._own = None
+                self._fast_forwarding.close()
+
+    def after_meeting(self, call: Call) -> None:
+        """Agree on the loggers' versions before the profiler setup, which is the first to use their folder."""
+        if controller.is_active():
+            agree_on_versions(call.instance)
+        call()
+
+    def restore(self, call: Call) -> None:
+        trainer = call.instance.trainer
+        if trainer.state.fn == "fit" and controller.is_active():
+            self._own = FitState(self._package, trainer)
+            if controller.is_resuming():
+                self._fast_forwarding.enter_context(held_back((type(trainer), "save_checkpoint")))
+        call()
+
+    def check_sanity(self, call: Call) -> None:
+        if controller.is_resuming():
+            controller.steer()
+        else:
+            call()
+
+    def set_up_data(self, call: Call) -> None:
+        if self._own and controller.is_active() and call.instance in self._own.data.loops.values():
+            self._own.data.set_up(call, call.instance)
+        else:
+            call()
+
+    def iterate(self, call: Call) -> None:
+        if self._own and controller.is_active():
+            self._own.data.begin(call.instance)
+        call()
+
+    def begin_epoch(self, call: Call) -> None:
+        if point := controller.resume_point():
+            progress = call.instance.epoch_progress.current
+            progress.completed, progress.processed, _ = point.position
+        call()
+
+    def advance(self, call: Call) -> None:
+        loop, trainer = call.instance, call.instance.trainer
+        if self._own and controller.is_active():
+            self._state = self._state or _state_of(trainer, self._own)
+            if point := controller.resume_point():
+                self._fast_forwarding.close()
+                controller.step_boundary(point.step, self._state, point.position)
+            elif _is_boundary(loop):
+                epochs = trainer.fit_loop.epoch_progress.current
+                position = Position(
+                    epochs.completed, epochs.processed, loop.batch_progress.current.ready
+                )
+                if _is_last_step(loop):
+                    controller.before_last_step()
+                controller.step_boundary(loop.global_step, self._state, position)
+        call()
+
+    def save(self, call: Call) -> None:
+        if self._own and sys.exc_info()[1] is None:  # one rank alone may save as it fails
+            controller.before_save()
+        call()
+
+    def end(self, call: Call) -> None:
+        controller.end_of_training()
+        call()
+
+
+def _state_of(trainer: Any, own: FitState) -> controller.Inventory:
+    module = trainer.lightning_module
+    left = {} if module.automatic_optimization else {"gradients": LeftGradients([module])}
+    return controller.Inventory(
+        [module],
+        trainer.optimizers,
+        own={"fit": own},
+        shared=left,
+        wrappers=[trainer.strategy.model],
+    )
+
+
+def _is_last_step(loop: Any) -> bool:
+    trainer = loop.trainer
+    left = trainer.num_training_batches - loop.batch_progress.current.ready
+    ends_epoch = left <= trainer.accumulate_grad_batches
+    is_last_epoch = trainer.current_epoch + 1 == trainer.max_epochs
+    return bool(loop.global_step + 1 == trainer.max_steps or (ends_epoch and is_last_epoch))
+
+
+def _is_boundary(loop: Any) -> bool:
+    if loop.trainer.lightning_module.automatic_optimization:
+        return bool(loop._accumulated_batches_reached())
+    return controller.is_between_steps()

@@ -1,0 +1,130 @@
+"""Checks for Hugging Face Trainer features that recovery in place does not support.
+
+Each ``why_not`` function returns the reason as a clause for the job's log, or None.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Mapping
+from typing import Any
+
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+from distroml.runtime.script.inside.state.loaders.prepared import why_not_resumable
+from distroml.runtime.training.state.values.variables.user_code import is_user_code
+
+LOOP = (
+    "_inner_training_loop",
+    "_init_training_state",
+    "_prepare_for_training",
+    "_run_epoch",
+    "_finalize_training",
+    "get_batch_samples",
+    "get_resumed_dataloader",
+)
+"""The methods that make up the loop, in the releases that have them. Resuming relies on their behavior."""
+_FORWARDING = (
+    ("llamafactory.train.dpo.trainer", "get_batch_samples"),
+    ("llamafactory.train.kto.trainer", "get_batch_samples"),
+)
+"""Overrides, by module and name, that only call the Trainer's own method."""
+_KNOWN_OPTIMIZERS = ("torch.optim.", "transformers.optimization", "deepspeed.")
+_COVERED_GENERATING = ("trl.trainer.grpo_trainer", "trl.trainer.rloo_trainer")
+_ENGINES = ("use_vllm", "use_transformers_paged", "use_transformers_continuous_batching")
+"""Options that leave generation to an engine with a state and a schedule of its own."""
+_ROLLOUTS = ("rollout_func", "environment_factories", "environments", "tools")
+"""Attributes through which generation acts on things outside of the process."""
+
+
+def why_not_arguments(args: Any) -> str | None:
+    """Return why recovery in place does not support the training arguments, or None.
+
+    This can be called before the process group exists.
+    """
+    reasons = {
+        "auto_find_batch_size": "auto_find_batch_size is not covered",
+        "precompute_ref_log_probs": "precompute_ref_log_probs is not covered: its cache changes what the ranks exchange",
+    }
+    return next((reason for name, reason in reasons.items() if getattr(args, name, None)), None)
+
+
+def why_not_trainer(trainer: Any, loop: Mapping[str, object], trial: object) -> str | None:
+    """Return why recovery in place does not support the trainer, or None. This runs when ``train`` is called.
+
+    Args:
+        loop: the Trainer's own loop methods by name, which a subclass must not override.
+        trial: the hyperparameter search trial passed to ``train``, if any.
+    """
+    if reason := _why_not_generating(trainer):
+        return reason
+    for name, method in loop.items():
+        own = inspect.getattr_static(trainer, name)
+        if own is not method and (getattr(own, "__module__", ""), name) not in _FORWARDING:
+            return f"{type(trainer).__name__} replaces {name}, which is part of the Trainer's loop"
+    if trial is not None:
+        return "a search for hyperparameters is not covered"
+    return why_not_arguments(trainer.args)
+
+
+def _why_not_generating(trainer: Any) -> str | None:
+    """Return why a TRL trainer that generates text is unsupported, or None.
+
+    A newcomer must regenerate the lost rank's completions, which works if they depend only on the weights and torch's
+    RNGs. Completions stored for later steps are attributes of the trainer, and are transferred like any other.
+    """
+    of_trl = [cls for cls in type(trainer).__mro__ if cls.__module__.startswith("trl.")]
+    if not of_trl or not hasattr(trainer.args, "use_vllm"):  # those that generate have this option
+        return None
+    name = of_trl[0].__name__
+    if of_trl[0].__module__ not in _COVERED_GENERATING:
+        return f"TRL's {name} generates text while it trains, which is not covered"
+    used = [option for option in _ENGINES if getattr(trainer.args, option, None)]
+    used += [attribute for attribute in _ROLLOUTS if getattr(trainer, attribute, None)]
+    if obstacle := used[0] if used else sharding_of(trainer):
+        return f"TRL's {name} generates text with {obstacle}, which is not covered"
+    return None
+
+
+def why_not_wrapped(model: nn.Module) -> str | None:
+    """Return a warning if the model is not wrapped in DDP, or None.
+
+    Accelerate treats a model that has been evaluated as already prepared, and then silently omits DDP.
+    """
+    if any(isinstance(module, DistributedDataParallel) for module in model.modules()):
+        return None
+    return (
+        "its model is not wrapped in DDP, so EACH RANK TRAINS ALONE, as it would under torchrun. "
+        "Transformers does that after an evaluate() or predict() before train(); use eval_on_start=True instead"
+    )
+
+
+def why_not_prepared(optimizer: Any, loader: Any) -> str | None:
+    """Return why recovery in place does not support the prepared optimizer or loader, or None."""
+    if reason := why_not_resumable(loader):
+        return reason
+    if not hasattr(loader, "base_dataloader"):
+        return "its loader was not prepared; have get_train_dataloader return self.accelerator.prepare(loader)"
+    # Optimizers of other libraries may have state beside their state_dict, or work in hooks.
+    kind = type(getattr(optimizer, "optimizer", optimizer))
+    if not (kind.__module__.startswith(_KNOWN_OPTIMIZERS) or is_user_code(kind.__module__)):
+        return (
+            f"its optimizer, {kind.__name__} of {kind.__module__.partition('.')[0]}, was not tried"
+        )
+    return None
+
+
+def sharding_of(trainer: Any) -> str | None:
+    """Return the name of the technique that shards the trainer's model, or None.
+
+    Sharding can also be enabled by Accelerate's environment variables, or by the model itself.
+    """
+    if trainer.is_fsdp_enabled or trainer.is_deepspeed_enabled:
+        return "FSDP" if trainer.is_fsdp_enabled else "DeepSpeed"
+    # A release that is missing one of these attributes cannot split a model in that way.
+    sizes = [getattr(trainer, f"get_{way}_size", lambda: 1)() for way in ("tp", "cp", "sp")]
+    flags = ("is_model_parallel", "is_tp_enabled", "is_distributed_loading_by_transformers")
+    if max(sizes) > 1 or any(getattr(trainer, flag, False) for flag in flags):
+        return "a model that is split over devices"
+    return None

@@ -1,0 +1,204 @@
+"""Tracking of one ``Trainer.train`` call: each step's data position, and how a replacement process reaches it.
+
+The Trainer's loop has had two forms. This module has the common code; ``single_method`` and ``split_methods`` have the
+rest.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+import sys
+from collections.abc import Mapping
+from types import FrameType
+from typing import Any, ClassVar, NamedTuple
+
+import torch
+from transformers.trainer_utils import has_length
+
+from distroml.errors import DistroMLError
+from distroml.runtime.script.inside import controller
+from distroml.runtime.script.inside.fronts.frameworks.shared.hooking import Call
+from distroml.runtime.script.inside.fronts.frameworks.trainer import coverage, dry_steps, saves
+from distroml.runtime.script.inside.fronts.frameworks.trainer.history import SHARE_EVERY
+from distroml.runtime.script.inside.fronts.frameworks.trainer.state import TrainerRankState
+from distroml.runtime.script.inside.patching import replaced
+from distroml.runtime.script.inside.probing import Need
+from distroml.runtime.script.inside.state.edits import edit
+from distroml.runtime.script.inside.state.loaders.batches import Batches
+from distroml.runtime.script.inside.state.loaders.persistent import PersistentLoaders
+from distroml.runtime.script.inside.state.loaders.prepared import PreparedEpoch
+from distroml.runtime.script.inside.state.variables.frames import Locals
+
+TRAINER = "transformers.trainer:Trainer"
+CALLBACKS = "transformers.trainer_callback:CallbackHandler"
+OF_AN_EPOCH = (
+    "epoch",
+    "epochs_trained",
+    "steps_trained_in_current_epoch",
+    "resume_from_checkpoint",
+    "train_dataloader",
+)
+"""The Trainer's variables that tell where an epoch begins."""
+NO_CHECKPOINT = "(memory)"
+"""A dummy checkpoint name. The Trainer skips batches only if it is given one."""
+REPEATED_STEPS = 2
+"""The maximum number of steps that a replacement process replays."""
+
+
+class Position(NamedTuple):
+    """The data position at the start of a step, identical on all ranks."""
+
+    epoch: int
+    taken: int = 0
+    """The number of batches consumed in this epoch, including skipped ones."""
+    skipped: int = 0
+    """The number of batches that the Trainer skipped when it resumed from a checkpoint."""
+    checkpoint: str | None = None
+    """The checkpoint being resumed, until the Trainer has read its RNG states during the first step."""
+
+
+class Training:
+    """The base class for the hooks that track one Trainer's loop and mark its step boundaries."""
+
+    LOOP: ClassVar[Need]
+    """The method that runs the loop."""
+    HOOKS: ClassVar[dict[Need, str]] = {
+        Need("transformers.trainer:skip_first_batches", ("dataloader", "num_batches")): "skip",
+        Need(f"{CALLBACKS}.on_train_begin"): "on_train_begin",
+        Need(f"{TRAINER}._load_rng_state", ("checkpoint",)): "load_rng_state",
+        Need(f"{TRAINER}.get_batch_samples", ("epoch_iterator",)): "get_batch_samples",
+        Need(f"{TRAINER}._save_checkpoint"): "save_checkpoint",
+    }
+    """The functions that the loop calls, each with the method here that is its hook."""
+
+    _loader: Any
+    _batches: Batches
+    """A strong reference that keeps the loader tracked between epochs."""
+    _position: Position
+
+    def __init__(self, trainer: Any, persistent: PersistentLoaders) -> None:
+        self.trainer, self._persistent = trainer, persistent
+        self.is_covered = True
+        self._held = TrainerRankState(
+            trainer, controller.Accessors(self._save_loaders, self._load_loaders)
+        )
+        self._goal = None if controller.is_rehearsing() else controller.resume_point()
+        self._repeats_until = -1
+        self._state: controller.Inventory | None = None
+        self._epoch: PreparedEpoch | None = None
+        self._until_boundary = contextlib.ExitStack()
+        """The stack that restores the arguments overridden while a replacement process skips to its resume point."""
+
+    def owns(self, instance: object) -> bool:
+        """Return whether ``instance`` is this trainer or its callback handler. A callback may run another Trainer."""
+        return instance is self.trainer or instance is self.trainer.callback_handler
+
+    def skip(self, call: Call) -> object:
+        """Wrap ``skip_first_batches`` so that a replacement process gets the same loader as the lost rank.
+
+        The loader is advanced to its batch later, at the step boundary.
+        """
+        if self._goal is None:
+            self._loader = call()
+        elif skipped := self._position.skipped:
+            self._loader = call(num_batches=skipped)
+        return self._loader
+
+    def load_rng_state(self, call: Call) -> None:
+        if call["checkpoint"] != NO_CHECKPOINT:
+            call()
+
+    def get_batch_samples(self, call: Call) -> object:
+        """Mark a step boundary, then fetch and count the step's batches."""
+        step, is_first = self.trainer.state.global_step, self._state is None
+        self._state = self._state or self._make_state()
+        if self._epoch is None:
+            self._epoch = PreparedEpoch(self._loader, call["epoch_iterator"])
+            self._batches = self._epoch.batches
+        if self._goal is not None:
+            self._until_boundary.close()
+            controller.step_boundary(self._goal.step, self._state, self._position)
+            self._repeats_until, self._goal = self._goal.step + REPEATED_STEPS, None
+            self._held.history.restore()
+        # The Trainer keeps polling an exhausted stream, once for each step of the run.
+        elif not self._epoch.has_ended:
+            if is_first or step % SHARE_EVERY == 0:
+                self._held.history.share()
+            if step + 1 == self.trainer.state.max_steps:
+                controller.before_last_step()
+            controller.step_boundary(step, self._state, self._position)
+        samples, item_count, *_ = call()
+        dry_steps.record(samples, item_count)
+        self._position = self._position._replace(
+            taken=self._position.taken + len(samples), checkpoint=None
+        )
+        return call.result
+
+    def save_checkpoint(self, call: Call) -> None:
+        controller.before_save()
+        repeats = self.trainer.state.global_step <= self._repeats_until
+        with saves.repeating(self.trainer) if repeats else contextlib.nullcontext():
+            call()
+        if torch.distributed.is_initialized():
+            torch.distributed.barrier()  # each rank writes a file, and a save is kept only when it is whole
+
+    def end(self, call: Call) -> None:
+        self._epoch = None
+        controller.end_of_training()
+        call()
+
+    def _check(self, model: torch.nn.Module, loader: object) -> None:
+        """Disable recovery in place unless the prepared model, optimizer and loader are supported."""
+        optimizer = self.trainer.optimizer
+        alone = None if controller.rolls_back() else coverage.why_not_wrapped(model)
+        if reason := alone or coverage.why_not_prepared(optimizer, loader):
+            controller.fall_back(reason)
+            self.is_covered = False
+
+    def _rehearse(self, model: torch.nn.Module) -> controller.ResumePoint:
+        """Run the dry steps, and wait for the resume point. No callback has begun, so none has contacted its service."""
+        with self._held.rehearsing():
+            dry_steps.run(self.trainer, model)
+        self._goal = controller.resume_point()
+        assert self._goal is not None
+        return self._goal
+
+    def _steer(self) -> None:
+        controller.steer()
+        for name in ("eval_on_start", "ignore_data_skip"):
+            self._until_boundary.enter_context(replaced(self.trainer.args, name, False))
+
+    def _begin_epoch(self, names: Mapping[str, Any]) -> None:
+        epoch, skipped = names["epoch"], names["steps_trained_in_current_epoch"]
+        self._loader, self._position, self._epoch = names["train_dataloader"], Position(epoch), None
+        if self._goal is not None:
+            self._position = self._goal.position
+        elif skipped and epoch == names["epochs_trained"]:
+            self._position = Position(epoch, skipped, skipped, str(names["resume_from_checkpoint"]))
+
+    def _make_state(self) -> controller.Inventory:
+        return self._held.state()
+
+    def _locals(self) -> Locals:
+        code = inspect.unwrap(self.LOOP.find()).__code__
+        frame: FrameType | None = sys._getframe()
+        while frame is not None and frame.f_code is not code:
+            frame = frame.f_back
+        if frame is None:
+            raise LookupError("it was called from outside the Trainer's loop")
+        return Locals(frame)
+
+    def _save_loaders(self) -> dict[str, Any]:
+        assert self._epoch is not None
+        others = self._persistent.state_dict(but=[self._batches])
+        return {"training": self._epoch.state_dict(), "others": others}
+
+    def _load_loaders(self, saved: dict[str, Any]) -> None:
+        assert self._epoch is not None
+        if edit.current is not None and has_length(self._loader):
+            taken, count = self._position.taken, len(self._loader)
+            if taken >= count > 0:  # the Trainer would take that for the end of its training
+                raise DistroMLError(f"it is at batch {taken} of an epoch that now has only {count}")
+        self._persistent.load_state_dict(saved["others"])
+        self._epoch.load_state_dict(saved["training"])

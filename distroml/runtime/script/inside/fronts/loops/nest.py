@@ -1,0 +1,421 @@
+"""Follows a script through its marked loops, and offers a snapshot wherever a restart could resume.
+
+That is between two items of a loop whose body has just updated the weights, and between two epochs.
+"""
+
+from __future__ import annotations
+
+import atexit
+import gc
+import os
+import sys
+import threading
+from collections.abc import Iterator, Mapping
+from functools import partial
+from types import SimpleNamespace
+from typing import Any, NoReturn
+
+from torch.distributed.algorithms.join import Join
+
+from distroml.errors import DistroMLError
+from distroml.model.reports import GIVES_WAY
+from distroml.runtime.control.worker_side.console import say
+from distroml.runtime.script.inside import log
+from distroml.runtime.script.inside.fronts.loops import sites, starting
+from distroml.runtime.script.inside.fronts.loops.data import passes
+from distroml.runtime.script.inside.fronts.loops.data.cursor import END
+from distroml.runtime.script.inside.fronts.loops.loop import (
+    Arrival,
+    Loop,
+    LoopProfile,
+    Position,
+    RoundStart,
+    SavedLoop,
+    why_not_reached,
+)
+from distroml.runtime.script.inside.fronts.loops.options import Options
+from distroml.runtime.script.inside.fronts.loops.resuming import dry
+from distroml.runtime.script.inside.fronts.loops.resuming.fast_forward import (
+    ANOTHER_ROUND,
+    OUTDATED,
+    FastForward,
+)
+from distroml.runtime.script.inside.fronts.loops.rounds import signs_of
+from distroml.runtime.script.inside.fronts.loops.sites import Site
+from distroml.runtime.script.inside.fronts.loops.updates import Updates
+from distroml.runtime.script.inside.injected.hooks.features import STEERS
+from distroml.runtime.script.inside.injected.hooks.table import MEMORY
+from distroml.runtime.script.inside.restore.rollback.training import Training, report
+from distroml.runtime.script.inside.restore.rollback.warm.loop import WarmLoop
+from distroml.runtime.script.inside.state.capture.randomness import Randomness
+from distroml.runtime.script.inside.state.counting import iterators_that_wait
+from distroml.runtime.script.inside.state.edits.lines import Lines
+from distroml.runtime.script.inside.state.inventory.objects import ScriptObjects
+from distroml.runtime.script.inside.state.loaders.batches import Batches, NotRepeatable
+
+MAX_OBSERVED_ITEMS = 8
+"""The most items of a loop for which the variables are compared before and after its body."""
+MAX_IDLE_ITEMS = 256
+"""The number of items without any update after which the script is told that it is not protected."""
+
+
+class Nest:
+    """The marked loops of one rank. All ranks must train in the same loops, and update their weights in the same rounds.
+
+    Args:
+        loops: those that the script holds at any time, in the order in which it made them.
+    """
+
+    _objects: ScriptObjects
+
+    def __init__(self, warm: WarmLoop, loops: Mapping[int, Loop]) -> None:
+        self._warm, self._loops, self.updates = warm, loops, Updates()
+        self._owner = os.getpid(), threading.get_ident()
+        self._open: list[Loop] = []
+        """The loops that a ``for`` statement has begun and not left."""
+        self._profiles: dict[Lines, LoopProfile] = {}
+        self._arrivals: dict[Lines, Arrival] = {}
+        self._step = self._counted = 0
+        """The number of completed steps, and the number of updates when the last one was counted."""
+        self._has_trained = self._names_objects_inside = False
+        self._is_asked = False
+        self._obstacle = ""
+        """Why no loop can take snapshots, as "reason; advice"."""
+        passes.watch()
+        self._fast_forward = None if warm.is_rehearsing else _fast_forward_of(warm.training)
+
+    @property
+    def _training(self) -> Training:
+        return self._warm.training
+
+    def advance(self, loop: Loop) -> Any:
+        """Return the next item of ``loop``, or ``END``, after taking or loading a snapshot if this is the place."""
+        if self._is_asked or (os.getpid(), threading.get_ident()) != self._owner:
+            return loop.cursor.fetch()  # for the item of another loop, or in the background
+        self._is_asked = True
+        try:
+            return self._advance(loop)
+        finally:
+            self._is_asked = False
+
+    def leave(self, loop: Loop) -> None:
+        """Note that the script has left ``loop``, at its end or before."""
+        if loop not in self._open or os.getpid() != self._owner[0]:
+            return
+        self._open.remove(loop)
+        is_last = not loop.outer and loop.site is not None and not loop.site.may_repeat
+        if self._fast_forward is not None and loop in self._fast_forward.entered:
+            # A ``break`` cannot be told from an error here, and an exception would be ignored. The snapshot stays.
+            atexit.register(_fail_unless_failed)
+        elif self._warm.is_dry:
+            if self._is_outermost(loop) and not (loop.site and loop.site.may_repeat):
+                self._warm.end()
+        elif is_last and self._fast_forward is None:
+            self._warm.end()
+
+    def _advance(self, loop: Loop) -> Any:
+        if not (sites.is_asking(loop.site) if loop in self._open else self._arrive(loop)):
+            return self._shown(loop, loop.cursor.fetch())
+        assert loop.site is not None
+        profile = self._profiles[loop.site.lines]
+        if self._fast_forward is None and loop.cursor.count and not self._warm.is_dry:
+            self._between_items(loop, profile)
+        if self._warm.is_dry and (item := self._while_dry(loop)) is not None:
+            return item[0]
+        if self._fast_forward is not None and (
+            item := self._steer(self._fast_forward, loop, loop.site, profile)
+        ):
+            return item[0]
+        return self._fetch(loop, profile)
+
+    def _arrive(self, loop: Loop) -> bool:
+        """Note from where the script asks for an item. Return False if it only reads data within a step."""
+        site = sites.locate({other.site.statement for other in self._open if other.site})
+        outer = [
+            other for other in self._open if other.site and other.site.statement in site.within
+        ]
+        if site.statement is None and outer and not outer[-1].is_epochs:
+            return False
+        loop.site, loop.outer = site, outer
+        if site.statement is not None:
+            self._open.append(loop)
+        if site.lines not in self._profiles or not loop.cursor.count:
+            self._find_objects(loop)
+        if site.lines not in self._profiles:
+            self._profiles[site.lines] = self._first_profile(loop, site)
+        arrivals = outer[-1].arrivals if outer else self._arrivals
+        updates = self.updates.count - (outer[-1].round_began_after if outer else 0)
+        if outer and outer[-1].is_epochs and not updates and not arrivals.get(site.lines):
+            self._objects.hooks.end_epoch_setup()
+        first = arrivals.setdefault(site.lines, Arrival(site, updates))
+        if first.site is site and not outer and not loop.is_epochs and site.statement:
+            # A script that has loaded its save may count its remaining epochs from 0 again.
+            is_unmarked = any(round_.is_users for round_ in site.rounds)
+            loop.weights = signs_of(self._objects.modules, ()).weights if is_unmarked else b""
+        loop.obstacle = why_not_reached(site, first, is_nested=bool(outer))
+        return True
+
+    def _first_profile(self, loop: Loop, site: Site) -> LoopProfile:
+        profile = LoopProfile()
+        if waiting := iterators_that_wait("", loop.iterator_id):
+            profile.obstacle = (
+                f"its loop at {site.place} passes through {min(waiting)}, which would begin again; "
+                f"put {min(waiting)} inside of distroml.batches"
+            )
+        if any(isinstance(holder, Join) for holder in gc.get_referrers(Join)):
+            # A rank that has joined would never come to the next snapshot.
+            self._obstacle = "its ranks may make different numbers of steps, under Join; give them equally many batches"
+
+        def reached(_: object) -> None:
+            profile.obstacle = (
+                f"it takes a batch at {site.place} between a forward and a backward pass; "
+                "also wrap the loop itself, as in 'for _ in distroml.batches(itertools.count())'"
+            )
+
+        if site.statement is None:
+            for tensor in self._objects.computed_tensors():
+                MEMORY.note("gradient-hooks", STEERS)
+                tensor.register_hook(reached)
+        return profile
+
+    def _find_objects(self, loop: Loop) -> None:
+        """Find what the snapshots contain. Until the script trains, each loop may know more than the ones before."""
+        options = loop.options
+        if options.every is not None:
+            self._warm.set_interval(options.every)
+        is_early = not self._has_trained and not self.updates.count
+        if is_early and not loop.outer:
+            self._objects, is_new = self._new_objects(options), True
+        else:
+            is_new = self._objects.add(options.objects) and is_early
+            self._names_objects_inside |= is_new
+        if not is_new:
+            return
+        objects = self._objects
+        self._warm.protect(objects)
+        self.updates.expect(has_optimizer=bool(objects.optimizers))
+        if self._fast_forward is None and not self._warm.is_rehearsing:
+            self._start_afresh()
+
+    def _new_objects(self, options: Options) -> ScriptObjects:
+        starting.count_as_script()
+        # A variable that holds a marked iterable hides it from the search.
+        iterables = {
+            f"iterable of line {loop.cursor.line}": SimpleNamespace(of=loop.cursor.iterable)
+            for loop in self._loops.values()
+            if not isinstance(loop.cursor.iterable, Iterator | range)
+        }
+        return ScriptObjects({**options.objects, **iterables}, self)
+
+    def _start_afresh(self) -> None:
+        self._counted = self.updates.count
+        self._step = self._training.resume(log.steps_of(self._objects.optimizers.values()))
+
+    # --- while it trains ---
+
+    def _between_items(self, loop: Loop, profile: LoopProfile) -> None:
+        has_updated = self.updates.count > loop.round_began_after or loop.is_resumed
+        if loop.before_body is not None:
+            profile.stepped |= self._objects.variables.changed_since(loop.before_body)
+            loop.before_body = None
+        if not has_updated:
+            if (
+                loop.cursor.count == MAX_IDLE_ITEMS
+                and not self.updates.count
+                and not loop.is_epochs
+            ):
+                report("it has made no optimizer step; use distroml.steps, which counts by itself")
+            return
+        profile.trains = True
+        if loop.is_epochs:
+            self._objects.hooks.end_epoch()
+        is_step, self._counted = self.updates.count > self._counted, self.updates.count
+        self._step += is_step
+        loops = [*loop.outer, loop]
+        if not self._has_trained:
+            self._has_trained, self._step = True, self._training.agree(self._step, max)
+            self._describe(loops)
+        position = partial(self._position, loops)
+        # A state directory should end up with the final weights.
+        is_due = self._training.keeps_state and not loop.outer and loop.is_at_last_number
+        if obstacle := next(filter(None, map(self._obstacle_of, loops)), ""):
+            self._training.miss(self._step, obstacle)
+        elif loop.is_epochs and self._names_objects_inside:
+            self._training.count(self._step)  # a restart would not know them yet
+        elif is_step:
+            self._training.after(self._step, position, is_due=is_due)
+        else:
+            self._training.between_steps(position, is_due=is_due)
+        if is_step:
+            self._warm.outermost = loops[0].site and loops[0].site.lines
+            self._warm.why_not_back = dry.why_not_back([loops[0], *self._others(loops)])
+            self._warm.stepped()
+
+    def _fetch(self, loop: Loop, profile: LoopProfile) -> Any:
+        variables, cursor = self._objects.variables, loop.cursor
+        is_followed = self._fast_forward is None
+        if is_followed and loop.start is None and not loop.is_epochs:
+            loop.start = variables.mark()
+        item = cursor.fetch(is_checked=loop.is_epochs)
+        if item is END:
+            return END
+        if not loop.is_epochs and (profile.trains or not self._has_trained):
+            self._shown(loop, item)
+        loop.round_began_after, loop.arrivals, loop.is_resumed = self.updates.count, {}, False
+        if loop.is_epochs:
+            mark = variables.mark() if is_followed else None
+            loop.round_start = RoundStart(mark, Randomness({}).state_dict())
+            self._objects.hooks.begin_epoch()
+        elif is_followed and not profile.trains and profile.observed_items < MAX_OBSERVED_ITEMS:
+            profile.observed_items += 1
+            loop.before_body = variables.mark()
+        return item
+
+    def _shown(self, loop: Loop, item: Any) -> Any:
+        """Return a fetched item, after showing it to the verifier."""
+        if item is not END and not self._warm.is_dry:
+            self._training.verifier.fetched(loop.cursor.name, loop.cursor.count, item)
+        return item
+
+    def _obstacle_of(self, loop: Loop) -> str:
+        assert loop.site is not None
+        began_after = loop.outer[-1].round_began_after if loop.outer else 0
+        if (
+            loop.is_plain_iterator
+            and loop.made_after > began_after
+            and not (loop.outer and loop.site.statement)
+        ):
+            return (
+                f"it makes a new iterator for its loop at {loop.site.place} in a loop that is not marked; "
+                "write that loop as 'for _ in distroml.epochs(...)'"
+            )
+        return self._obstacle or loop.obstacle or self._profiles[loop.site.lines].obstacle
+
+    def _position(self, loops: list[Loop]) -> Position:
+        saved = []
+        for loop in loops:
+            assert loop.site is not None
+            site, stepped = loop.site, frozenset(self._profiles[loop.site.lines].stepped)
+            place = loop.cursor.place()
+            saved.append(
+                SavedLoop(site.lines, loop.rounds, place, loop.round_start, loop.start, stepped)
+            )
+        others = [other.cursor for other in self._others(loops) if other.cursor.count]
+        self._training.rereading_s = sum(
+            cursor.rereading_s for cursor in (*(loop.cursor for loop in loops), *others)
+        )
+        return Position(saved, [cursor.place() for cursor in others])
+
+    def _others(self, loops: list[Loop]) -> list[Loop]:
+        return [
+            loop for loop in self._loops.values() if loop not in loops and not loop.cursor.has_ended
+        ]
+
+    def _describe(self, loops: list[Loop]) -> None:
+        self._training.say(f"snapshots protect {self._objects.summary()}")
+        site = loops[-1].site
+        if site and site.statement and not any(loop.is_epochs for loop in loops):
+            for unmarked in [round_ for round_ in site.rounds if round_.is_users][-1:]:
+                self._training.say(
+                    f"only the first round of the loop at {unmarked.place} is protected; wrap its iterable in distroml.epochs"
+                )
+
+    # --- for ``ScriptObjects`` ---
+
+    def trackers(self) -> list[Batches]:
+        """Return the trackers of the loaders that marked loops are reading."""
+        loops = (loop for loop in self._loops.values() if not loop.cursor.has_ended)
+        return [tracker for loop in loops for tracker in loop.cursor.trackers]
+
+    def mover_of(self, iterator: object) -> object | None:
+        """Return the marked loop that a restart would pull ``iterator`` forward with, if any."""
+        loops = (loop for loop in self._loops.values() if not loop.cursor.has_ended)
+        return next((loop for loop in loops if id(iterator) in loop.cursor.parts()), None)
+
+    # --- while its steps are discarded ---
+
+    def _is_outermost(self, loop: Loop) -> bool:
+        return not loop.outer and loop.site is not None and loop.site.lines == self._warm.outermost
+
+    def _while_dry(self, loop: Loop) -> tuple[Any] | None:
+        """Lead the script to the boundary of its outermost loop, and join the next generation there.
+
+        Return the item that it gets on the way, or None once it has joined, and is like a restarted script.
+        """
+        wants_step = self._warm.wants_dry_step(self.updates.count)
+        if not self._is_outermost(loop):
+            return (dry.next_item(loop, wants_step=wants_step),)
+        goes_on = wants_step and not (loop.is_epochs and loop.cursor.count)
+        if goes_on and (item := loop.cursor.fetch()) is not END:
+            return (item,)
+        self._objects.hooks.end_epoch()
+        self._fast_forward = _fast_forward_of(self._warm.rejoin(self.updates.count))
+        assert self._fast_forward is not None
+        dry.rewind(loop, self._others([loop]))
+        if not self._fast_forward.leads_to(loop):
+            self._drop("is from another loop")
+        return None
+
+    # --- in a restarted script ---
+
+    def _steer(
+        self, fast_forward: FastForward, loop: Loop, site: Site, profile: LoopProfile
+    ) -> tuple[Any] | None:
+        """Steer a restarted script. Return the item that it gets instead of the loop's next one, if any."""
+        if loop in fast_forward.entered:
+            self._raise("its epoch has ended without the loop of that step")
+        if not fast_forward.leads_to(loop):
+            if fast_forward.entered:
+                # After an earlier loop of the epoch, the script expects some results.
+                return (END,) if loop.cursor.count and site.statement else None
+            if self.updates.count > 1:
+                self._drop("is from another loop")
+            return None
+        if reason := fast_forward.align(loop, site):
+            if fast_forward.entered:
+                self._raise(f"it {reason}")
+            self._drop(reason)
+            return None
+        profile.trains, profile.stepped = True, set(fast_forward.goal.stepped)
+        if not fast_forward.is_at_last:
+            try:
+                item = fast_forward.enter(loop, self._objects)
+            except NotRepeatable as error:
+                self._raise(str(error))
+            loop.round_began_after, loop.is_resumed = self.updates.count, True
+            self._objects.hooks.begin_epoch()
+            return (item,)
+        loops = [*fast_forward.entered, loop]
+        self._step = fast_forward.arrive(
+            loop, self._others(loops), self._objects, partial(self._position, loops)
+        )
+        self._fast_forward, self._counted, self._has_trained = None, self.updates.count, True
+        return None
+
+    def _drop(self, reason: str) -> None:
+        self._fast_forward = None
+        self._training.drop(reason, is_lost=reason not in (ANOTHER_ROUND, OUTDATED))
+        self._start_afresh()
+
+    def _raise(self, reason: str) -> NoReturn:
+        """Give up a snapshot for which epochs have been skipped already."""
+        self._fast_forward = None
+        self._training.refuse_if_edited(reason)
+        self._training.give_up("")
+        raise DistroMLError(f"DistroML cannot resume from its snapshot: {reason}. {GIVES_WAY}")
+
+
+def _fast_forward_of(training: Training) -> FastForward | None:
+    """Select the snapshot to resume from, and return the fast-forward to it, if there is one."""
+    training.may_change_ranks = True
+    training.recover()
+    return FastForward(training, training.position()) if training.label else None
+
+
+def _fail_unless_failed() -> None:
+    """Keep a script that has skipped epochs without loading its snapshot from exiting with success."""
+    if not hasattr(sys, "last_value"):
+        say(
+            "distroml: the script has left its loop before the step of its snapshot, so this start has failed"
+        )
+        os._exit(1)

@@ -1,0 +1,172 @@
+"""Brings a restarted script through its marked loops to the place of its snapshot."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any, Final
+
+from distroml.runtime.script.inside.fronts.loops.data.cursor import END, Place
+from distroml.runtime.script.inside.fronts.loops.loop import Loop, Position, SavedLoop
+from distroml.runtime.script.inside.fronts.loops.sites import Site
+from distroml.runtime.script.inside.injected.hooks.table import MEMORY
+from distroml.runtime.script.inside.restore.rollback.training import Training
+from distroml.runtime.script.inside.state.capture.randomness import Randomness
+from distroml.runtime.script.inside.state.edits import edit
+from distroml.runtime.script.inside.state.inventory.objects import ScriptObjects
+from distroml.runtime.script.inside.state.loaders.batches import NotRepeatable
+
+OUTDATED: Final = "is older than the script's own save"
+ANOTHER_ROUND: Final = "is from another round of a loop that distroml.epochs does not wrap"
+
+
+class FastForward:
+    """The fast-forward of a restarted script to ``position``. It enters the outer loops at their saved items, and then loads the snapshot."""
+
+    def __init__(self, training: Training, position: Position) -> None:
+        self._training, self.position = training, position
+        self.entered: list[Loop] = []
+        """The outer loops that are at their saved items."""
+        self._has_jumped = False
+
+    @property
+    def goal(self) -> SavedLoop:
+        """The next loop to find."""
+        return self.position.loops[len(self.entered)]
+
+    @property
+    def is_at_last(self) -> bool:
+        return len(self.entered) == len(self.position.loops) - 1
+
+    def leads_to(self, loop: Loop) -> bool:
+        """Return whether the script's present request is for the next loop to find."""
+        return (
+            loop.outer == self.entered
+            and loop.site is not None
+            and edit.is_same_site(self.goal.lines, loop.site.lines)
+        )
+
+    def align(self, loop: Loop, site: Site) -> str:
+        """Skip ahead if the loop is over numbers. Return why the snapshot does not belong to this loop, if any rank finds so."""
+        self._training.check_settings()
+        place, reason, alignment = self.goal.place, "", None
+        count = place.taken - (not self.is_at_last)
+        if loop.rounds != self.goal.rounds:
+            reason = ANOTHER_ROUND
+        elif place.numbers is not None and not loop.cursor.count:
+            if (alignment := loop.cursor.look_ahead(place, count)) is None:
+                reason = f"is not among the items of the loop at {site.place}"
+            elif alignment.missing and self._training.notes.is_outdated:
+                reason = OUTDATED
+        reason = self._training.agree(reason, max)
+        self._has_jumped = alignment is not None and not reason
+        if alignment is not None and not reason:
+            loop.cursor.jump(place, count, alignment)
+        return reason
+
+    def enter(self, loop: Loop, objects: ScriptObjects) -> Any:
+        """Return the saved item of an outer loop, with the state in which the script began that round.
+
+        Raises:
+            NotRepeatable: the loop does not come to the saved round, as when the script's own save has shortened it.
+        """
+        saved = self.goal
+        if self._has_jumped:
+            item, differs = loop.cursor.fetch(is_checked=loop.is_epochs), False
+        else:
+            item, differs = self._replay(loop, saved.place)
+        if saved.top is not None:
+            # A new process has the variables of the first round already.
+            has_them = saved.place.taken == 1 and not objects.variables.is_used
+            if saved.top.variables is not None and not has_them:
+                objects.variables.go_back_to(saved.top.variables)
+            loop.round_start = saved.top._replace(
+                variables=objects.variables.revised(saved.top.variables)
+            )
+            if not edit.is_extra_rank():
+                Randomness({}).take_over(saved.top.generators)
+        if loop.cursor.is_condition(saved.place):
+            item = next(iter(loop.cursor.iterable), END)
+        if item is END or (differs and loop.cursor.length != saved.place.length):
+            raise NotRepeatable("its outer loop has other items than before")
+        loop.start = objects.variables.revised(saved.start)
+        self.entered.append(loop)
+        return item
+
+    def arrive(
+        self,
+        loop: Loop,
+        others: Sequence[Loop],
+        objects: ScriptObjects,
+        here: Callable[[], Position],
+    ) -> int:
+        """Pull the innermost loop and the ``others`` forward, load the snapshot, and return its step.
+
+        Args:
+            here: returns the present position, which replaces the saved one if the script has been edited.
+        """
+        saved = self.goal
+        loop.start = saved.start
+        pairs = _counterparts(self.position.iterators, others)
+        if not self._has_jumped:
+            pairs.insert(0, (loop, saved.place))
+
+        def pull_forward(variables: dict[str, Any]) -> None:
+            if pairs and saved.start is not None:
+                objects.variables.go_back_to(saved.start, variables, but=saved.stepped)
+            for pulled, place in pairs:
+                self._replay(pulled, place)
+
+        def revised() -> Position:
+            loop.start = objects.variables.revised(saved.start)
+            return here()
+
+        with objects.loading(pull_forward), self._training.verifier.tolerating():
+            return self._training.resume(0, revised if edit.current else self.position)
+
+    def _replay(self, loop: Loop, place: Place) -> tuple[Any, bool]:
+        """Call ``Cursor.replay``. Other items than in the lost process are only reported."""
+        cursor, verifier = loop.cursor, self._training.verifier
+        with _muted(), verifier.tolerating():
+            item, differs = cursor.replay(place)
+        if differs:
+            verifier.differs(f"item {place.taken} of {cursor.name}{' is missing' * (item is END)}")
+        if item is not END and not loop.is_epochs:
+            verifier.fetched_again(cursor.name, cursor.count, item)
+        return item, differs
+
+
+def _counterparts(places: Sequence[Place], loops: Sequence[Loop]) -> list[tuple[Loop, Place]]:
+    """Pair the saved iterators with this process's: those from the same line first, and the others in order."""
+    free, pairs, unpaired = list(loops), [], []
+    for place in places:
+        if same := [loop for loop in free if loop.cursor.is_from(place)]:
+            free.remove(same[0])
+            pairs.append((same[0], place))
+        else:
+            unpaired.append(place)
+    return pairs + list(zip(free, unpaired, strict=False))
+
+
+class _Mutable:
+    """A stream that can be silenced. A wrapper may keep it after the block in which it stood for stdout."""
+
+    def __init__(self, stream: Any) -> None:
+        self.stream, self.is_muted = stream, True
+
+    def write(self, text: str) -> Any:
+        return len(text) if self.is_muted else self.stream.write(text)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.stream, name)
+
+
+@contextmanager
+def _muted() -> Iterator[None]:
+    """Drop what wrappers print about items that the lost process has printed already."""
+    with MEMORY.replaced(sys, "stdout", stream := _Mutable(sys.stdout)):
+        try:
+            yield
+        finally:
+            stream.is_muted = False

@@ -1,0 +1,186 @@
+"""A process's connection to the other ranks: its detachable groups, and whether their calls are real."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
+from datetime import timedelta
+from typing import Any
+
+import torch.distributed as c10d
+
+from distroml.runtime.script.inside import rehearsal
+from distroml.runtime.script.inside.groups import tables
+from distroml.runtime.script.inside.groups.detachable.calls import MESSAGES, Call
+from distroml.runtime.script.inside.groups.detachable.group import DetachableGroup
+from distroml.runtime.script.inside.groups.detachable.recording import NotRecorded, RecordedCalls
+from distroml.runtime.script.inside.groups.detachable.taint import Taint
+from distroml.runtime.script.inside.groups.detachable.work import Work
+from distroml.runtime.script.inside.groups.hooks import Made, NewGroup
+from distroml.runtime.script.inside.groups.plain import PlainGroups
+from distroml.runtime.training import torch_compat
+from distroml.runtime.training.communication.backends.sockets import open_sockets, shut_down
+
+
+class Link:
+    """The switch of all of a process's detachable groups."""
+
+    def __init__(self) -> None:
+        self.recording = RecordedCalls()
+        self.taint = Taint()
+        self.is_recording = True
+        self.is_dry = False
+        self.sends_weights = False
+        """Whether torch is broadcasting a model's tensors, as DDP does at its start."""
+        self.obstacle = ""
+        """Why the groups cannot detach, as "reason; advice"."""
+        self.on_error: Callable[[Exception], bool] | None = None
+        """Decides whether the step of a failed collective is discarded. Without it, errors reach the script."""
+        self.on_call: Callable[[str, str], None] | None = None
+        """Hears the group and the summary of each real collective."""
+        self.count = 0
+        """The number of groups that the ranks have made, from which torch derives the name of the next."""
+        self._made: dict[DetachableGroup, NewGroup] = {}
+        self._sockets: set[str] = set()
+        self._plain_groups = PlainGroups()
+
+    @property
+    def is_in_dry_step(self) -> bool:
+        """Whether the script is past its setup, and nothing that it computes is kept."""
+        return self.is_dry and not self.recording.is_setting_up
+
+    @property
+    def names(self) -> list[str]:
+        """The names of all groups that the script has, in the order in which it has made them."""
+        return [*torch_compat.known_groups.pg_names.values()]
+
+    @property
+    def history(self) -> tuple[list[str], int]:
+        """What processes must have in common to connect their groups, and any that they make later."""
+        return self.names, self.count
+
+    @property
+    def has_only_own_groups(self) -> bool:
+        return all(group in self._made for group in list(torch_compat.known_groups.pg_map))
+
+    def replay(self, recording: RecordedCalls) -> None:
+        """Answer all calls from ``recording``, as a rehearsal does from its start."""
+        recording.rewind()
+        self.recording, self.is_recording, self.is_dry = recording, False, True
+
+    # --- for the groups ---
+
+    def make_group(self, new: NewGroup) -> Made:
+        """Make a detachable group, beneath which is torch's own unless the process is dry."""
+
+        def make_wrapper(plain: c10d.ProcessGroup | None, store: c10d.Store) -> DetachableGroup:
+            group = DetachableGroup(self, (new.rank, new.size), store, new.names)
+            self._made[group] = new
+            if plain is not None:
+                group.attach(plain)
+            return group
+
+        guard = nullcontext(False) if self.is_dry else self._connecting()
+        return new.wrapped(guard, self._plain_groups, make_wrapper)
+
+    def shut_down(self, group: DetachableGroup) -> None:
+        """Forget a group that the script has destroyed."""
+        self._made.pop(group, None)
+        if group.plain is not None:
+            self._plain_groups.shut_down(group.plain)
+
+    @contextmanager
+    def _connecting(self) -> Iterator[bool]:
+        """Note the connections that Gloo opens within the block, since nothing else could interrupt it."""
+        before = open_sockets()
+        yield True
+        self._sockets |= open_sockets().keys() - before.keys()
+
+    def run(self, call: Call, start: Callable[[], Any]) -> Any:
+        """Make a call through ``start``, or answer it with a stand-in, and return its handle."""
+        if self.is_dry:
+            self.stand_in(call)
+            return Work(call, None, self)
+        if (on_call := self.on_call) is not None and call.name not in MESSAGES:
+            on_call(call.group, call.summary)
+        if self.obstacle:
+            return start()
+        record = None
+        if self.is_recording:
+            record = self.recording.expect(call, is_weights=self.sends_weights)
+        try:
+            real = start()
+        except RuntimeError as error:
+            if not self.survives(error):
+                raise
+            return self.run(call, start)
+        if real is None and record is not None:  # NCCL has queued it on the script's own stream
+            record()
+        # A collective on a GPU raises no error.
+        elif real is not None and (record or (self.on_error is not None and call.is_on_cpu)):
+            return Work(call, real, self, record)
+        return real
+
+    def survives(self, error: Exception) -> bool:
+        """Return whether the step in which a collective has failed is being discarded. This may wait for the worker."""
+        on_error = self.on_error
+        return self.is_dry or (on_error is not None and on_error(error))
+
+    def stand_in(self, call: Call) -> None:
+        try:
+            is_right = self.recording.answer(call)
+        except NotRecorded as error:
+            rehearsal.refuse(
+                f"its setup now calls {error} of torch.distributed, which it did not at the start, perhaps to load a save"
+            )
+        if self.recording.is_setting_up and not is_right:
+            self.taint.add(call.outputs)
+
+    def needs_others(self, what: str) -> None:
+        """Note that the script uses something that has no stand-in."""
+        self.give_up(f"it uses {what}, which needs the other ranks")
+
+    def give_up(self, reason: str) -> None:
+        """Leave all further calls to torch, since the groups cannot detach."""
+        self.obstacle = self.obstacle or reason
+        if self.is_dry:
+            rehearsal.refuse(self.obstacle)
+
+    def leave_to_parent(self) -> None:
+        """Stop recording, and waiting for the worker, in the child of a fork."""
+        self.obstacle, self.on_error, self.on_call = "it is not a rank", None, None
+
+    # --- for a recovery ---
+
+    def detach(self) -> None:
+        """Answer with stand-ins from now on, and free every thread that waits for another rank."""
+        self.is_dry, sockets, self._sockets = True, self._sockets, set()
+        with self._plain_groups.aborting():
+            shut_down(frozenset(sockets))
+
+    def attach(self, store: c10d.Store) -> None:
+        """Give each group a new one of torch's own, together with all other ranks."""
+        devices = {group: group.bound_device_id for group in self._made}
+        for group in devices:  # or torch would split the new groups from the old default one
+            group.bound_device_id = None
+        for group, new in list(self._made.items()):
+            tables.unregister(group)  # torch would refuse the name
+            with self._connecting():
+                plain, own_store = new.plain(store, timeout=group.timeout, pg_tag=None)
+            tables.unregister(plain)
+            new.register(group, own_store)
+            self._plain_groups.add(plain)
+            group.attach(plain)
+        for group, device in devices.items():
+            group.bound_device_id = device
+
+
+link = Link()
+os.register_at_fork(after_in_child=link.leave_to_parent)
+
+
+def store_of_generation(timeout: timedelta) -> c10d.Store:
+    """Connect to the store that rank 0's worker hosts for the present generation."""
+    host, _, port = os.environ["DISTROML_STORE"].rpartition(":")
+    return c10d.TCPStore(host.strip("[]"), int(port), timeout=timeout, wait_for_workers=False)

@@ -1,9 +1,0 @@
-"""Recovery for torchtitan's ``Trainer``, in which all ranks restart from a memory snapshot."""
-
-from __future__ import annotations
-
-
-def install(package: str) -> None:
-    from distroml.runtime.script.inside.in_place.frameworks.torchtitan import training
-
-    training.install()

@@ -1,0 +1,13 @@
+"""Reads the options of a run from a rank's variables, for its controller and for its worker."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from distroml.model.layout.script_plan import Options
+from distroml.runtime.script.inside.injected import line
+
+
+def options_in(environ: Mapping[str, str]) -> Options:
+    keeps_state, ranks = bool(environ.get(line.STATE_SOCKET)), int(environ.get("WORLD_SIZE", "1"))
+    return Options(line.IN_PLACE in environ, keeps_state, ranks)

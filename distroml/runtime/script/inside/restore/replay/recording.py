@@ -1,0 +1,80 @@
+"""What a rank offers for a rehearsal: its journal up to the first step, and the inputs of its first steps."""
+
+from __future__ import annotations
+
+import pickle
+from contextlib import suppress
+from typing import NamedTuple
+
+from distroml.runtime.script.inside import rehearsal
+from distroml.runtime.script.inside.restore.replay.collectives.journal import (
+    Entry,
+    Journal,
+    Section,
+)
+from distroml.runtime.script.inside.restore.replay.snapshots.snapshot import Snapshots
+from distroml.runtime.script.inside.state.capture import pickling
+from distroml.runtime.training.recovery.striped_transfer import STRIPED_TENSOR_BYTES
+
+DRY_STEPS = 2
+"""The number of steps that a rehearsal runs. ``torch.compile`` compiles again if the second has other shapes."""
+MAX_INPUT_BYTES = 24 * 2**20
+"""The size limit for the input of a dry step."""
+_FORMAT = b"in place 1\n"
+"""The first bytes of a recording, which tell it from that of another recovery or version."""
+
+
+class InPlaceRecording(NamedTuple):
+    opening: dict[Section, list[Entry]]
+    inputs: list[bytes]
+    """The input of each dry step. It stays pickled until the script has defined its classes."""
+    state_sizes: list[int]
+    """The size in bytes of each trained tensor that a newcomer on CPUs receives."""
+
+    def encode(self) -> bytes:
+        return _FORMAT + pickling.dumps(self)
+
+    @classmethod
+    def of_this_process(cls) -> InPlaceRecording | None:
+        """Return the recording against which this process rehearses a recovery in place, if it does."""
+        if not (rehearsal.is_rehearsing() and (data := rehearsal.recording()).startswith(_FORMAT)):
+            return None
+        recording: InPlaceRecording = pickle.loads(memoryview(data)[len(_FORMAT) :])
+        return recording
+
+
+class Recorder:
+    """The maker of one process's recording, which it offers to its worker after its first steps."""
+
+    def __init__(self) -> None:
+        self._inputs: list[bytes] = []
+        self._boundaries = 0
+        self.is_offered = False
+        """Whether the worker has a recording. It keeps the one against which this process has rehearsed."""
+
+    def note_input(self, value: object) -> None:
+        """Keep a copy of a step's input. A rehearsal does without one that is too large, or cannot be pickled."""
+        if not self.is_offered and len(self._inputs) < DRY_STEPS and rehearsal.is_wanted():
+            with suppress(Exception):  # the script's objects may raise anything
+                if len(data := pickling.dumps(value)) <= MAX_INPUT_BYTES:
+                    self._inputs.append(data)
+
+    def pass_boundary(self, boundary: int, journal: Journal, snapshots: Snapshots) -> None:
+        """Count ``boundary``, whose snapshot has been taken. No recovery may be changing the journal."""
+        self._boundaries += 1
+        if self._boundaries > DRY_STEPS and not self.is_offered and rehearsal.is_wanted():
+            inputs, self._inputs, self.is_offered = self._inputs, [], True
+            sizes = _state_sizes(boundary, snapshots)
+            rehearsal.offer(InPlaceRecording(journal.opening(), inputs, sizes).encode())
+
+    def withdraw(self, reason: str) -> None:
+        if self.is_offered:
+            rehearsal.decline(reason)
+
+
+def _state_sizes(boundary: int, snapshots: Snapshots) -> list[int]:
+    if snapshots.is_on_device or (trained := snapshots.trained.get(boundary)) is None:
+        return []
+    weights, is_live = [*trained.weights.values()], trained.why_copied == ""
+    sizes = (tensor.nbytes for tensor in (*weights, *trained.slots, *weights * is_live))
+    return [size_bytes for size_bytes in sizes if size_bytes >= STRIPED_TENSOR_BYTES]

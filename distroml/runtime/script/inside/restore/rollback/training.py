@@ -1,0 +1,744 @@
+"""One rank's part in a training that restarts from memory: which snapshot it resumes from, and how it takes the next."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext, suppress
+from functools import partial
+from pathlib import Path
+from typing import Any, Final, NoReturn, TypeVar
+
+import torch
+
+from distroml.errors import DistroMLError
+from distroml.model.reports import GIVES_WAY, MISCONFIGURED_EXIT, REFUSES, STARTS_AGAIN
+from distroml.runtime.checkpoint.kept.format import State as KeptState
+from distroml.runtime.control.worker_side.console import say
+from distroml.runtime.script.inside import log
+from distroml.runtime.script.inside.groups import timeouts
+from distroml.runtime.script.inside.injected import line
+from distroml.runtime.script.inside.restore.rollback import notes
+from distroml.runtime.script.inside.restore.rollback.arenas import keepers
+from distroml.runtime.script.inside.restore.rollback.blobs.tensors import State, position_in
+from distroml.runtime.script.inside.restore.rollback.files.background import BackgroundSaves
+from distroml.runtime.script.inside.restore.rollback.files.keeper import Files
+from distroml.runtime.script.inside.restore.rollback.kept import keeping
+from distroml.runtime.script.inside.restore.rollback.kept.keeping import Keeping
+from distroml.runtime.script.inside.restore.rollback.kept.loading import Loader
+from distroml.runtime.script.inside.restore.rollback.kept.starts import trial, wording
+from distroml.runtime.script.inside.restore.rollback.kept.starts.review import Occasion, Review
+from distroml.runtime.script.inside.restore.rollback.kept.starts.version import code_digest
+from distroml.runtime.script.inside.restore.rollback.network.peers import Meeting, Peers
+from distroml.runtime.script.inside.restore.rollback.pace import Pace, interval_in_environment
+from distroml.runtime.script.inside.restore.rollback.plans import Label, RankInfo
+from distroml.runtime.script.inside.restore.rollback.snapshots import (
+    NotFinite,
+    Snapshots,
+    TooLittleMemory,
+)
+from distroml.runtime.script.inside.restore.rollback.verification.records import Records
+from distroml.runtime.script.inside.restore.rollback.verification.verifier import Verifier
+from distroml.runtime.training.communication.rendezvous import CollectiveBroken
+
+MAX_ATTEMPTS: Final = 2
+"""The number of starts that may load a memory snapshot and be killed before their first step.
+
+The default ``max_restarts`` allows one more start, without the snapshot. After an error in the script itself the limit
+is one, because the same error twice would end the job.
+"""
+COLD_SNAPSHOTS: Final = 2
+"""The number of initial snapshots that are not timed, since page faults make them several times slower."""
+REFUSING_S: Final = 5.0
+"""How long a rank that refuses by itself leaves it to rank 0, which mostly has the same reason, to say so and end the run."""
+T = TypeVar("T")
+_SOURCE: Final = "snapshots"
+_SECOND_LOOP: Final = (
+    "it has begun a second loop of training; use one loop for all steps, or instead of distroml.steps, wrap the loops "
+    "over epochs and batches in distroml.epochs and distroml.batches"
+)
+_begun: list[Training | None] = []
+"""The trainings of this process. Their connections stay until it exits."""
+
+
+def begin(
+    every: int | None,
+    obstacle: str = "",
+    make: Callable[[Path, RankInfo, int | None], Training] | None = None,
+) -> Training | None:
+    """Connect to the other ranks and return a ``Training``, or report why not and return None.
+
+    Args:
+        obstacle: a reason against memory snapshots that the caller knows, in the format of ``report``.
+        make: the constructor of a subclass.
+
+    Raises:
+        DistroMLError: the interval in the environment is invalid.
+    """
+    directory = Path(os.environ[line.DIRECTORY], line.MEMORY)
+    rank_info, files = keepers.ask(directory, int(os.environ["RANK"]))
+    for descriptor in files:
+        os.close(descriptor)
+    earlier = list(_begun)
+    if reason := _why_not_protected(rank_info, is_first=not earlier) or obstacle:
+        _begun.append(None)
+        for training in filter(None, earlier):
+            training.give_up(reason)
+        report(reason)
+        return None
+    assert rank_info is not None
+    _begun.append(
+        training := (make or Training)(directory, rank_info, every or interval_in_environment())
+    )
+    return training
+
+
+def has_begun() -> bool:
+    """Return whether this process has called ``begin``."""
+    return bool(_begun)
+
+
+def report(why: str) -> None:
+    """Report to the worker why no snapshot is taken, as "reason; advice". An empty string withdraws that."""
+    reason, _, advice = why.partition("; ")
+    log.at_risk(_SOURCE, reason, advice)
+
+
+def _why_not_protected(rank_info: RankInfo | None, *, is_first: bool) -> str:
+    distributed = torch.distributed
+    ranks = distributed.get_world_size() if distributed.is_initialized() else None
+    if line.is_under_torchrun() or (rank_info and ranks not in (None, len(rank_info.nodes))):
+        option = "--nproc-per-node" if line.LAUNCHER in os.environ else "--workers"
+        return f"it starts its own ranks; let DistroML start them, with {option}"
+    if rank_info is None or not rank_info.store:
+        return (
+            "its worker keeps no snapshots for this version of torch or DistroML; upgrade the nodes"
+        )
+    return "" if is_first else _SECOND_LOOP
+
+
+class Reports:
+    """What a ``Training`` tells its worker, and learns from it."""
+
+    def begins(self, completed: Callable[[], int], *, is_resumed: bool) -> None:
+        log.count_steps(completed)
+        log.loop_resumes(completed())
+
+    def stepped(self, step: int) -> None:
+        log.loop_stepped(step)
+
+    def ended(self) -> None:
+        log.count_steps(None)
+        log.loop_ended()
+
+    def snapshot_taken(self, pace: Pace, rereading_s: float) -> None:
+        every = pace.every if pace.is_strict else max(2, pace.every)
+        log.snapshot_taken(every, rereading_s, is_estimate=not pace.is_known)
+
+    def await_saves(self) -> None:
+        log.await_saves()
+
+    def is_at_risk(self) -> bool:
+        """Return whether some part of the state has reported that a snapshot would lack it."""
+        return log.is_at_risk(_SOURCE)
+
+    def obstacle(self, why: str) -> None:
+        report(why)
+
+
+class Training:
+    """One rank's controller for taking memory snapshots and resuming from them.
+
+    All ranks call ``recover`` and ``protect`` in either order, then ``resume``, and then ``after`` for each step.
+    """
+
+    _state: State
+
+    def __init__(
+        self,
+        directory: Path,
+        rank_info: RankInfo,
+        every: int | None,
+        meeting: Meeting | None = None,
+    ) -> None:
+        self.rank_info, self._directory, self._reports = rank_info, directory, Reports()
+        self._snapshots = Snapshots(directory, rank_info, meeting)
+        self._pace = Pace(every)
+        self.label: Label | None = None
+        """The snapshot to resume from, between ``recover`` and ``resume``."""
+        self.notes = notes.Notes(rank_info.generation)
+        self.snapshot_count = 0
+        self._step = 0
+        self._has_given_up = False
+        self._hooks: list[Any] = []
+        self.rereading_s = 0.0
+        """How long a restart would read data again to reach the last snapshot, as the loop estimates it."""
+        self._peers = self.connect("script")
+        """The group for the script's own thread, because another thread may be using the snapshots' group."""
+        records = Records(directory, rank_info, self._snapshots.network)
+        self.verifier = Verifier(records, self._peers, self.say)
+        self._background = BackgroundSaves(log.is_saving_in_background)
+        recorder = log.undo_log(rank_info.generation)
+        self._files = None if recorder is None else Files(recorder, self.agree)
+        self._keeping = keeping.connect(rank_info, self._snapshots, self._peers)
+        self._keep_tallies()
+        self.source = "memory"
+        """Where the snapshot to resume from comes from, for messages."""
+        self.is_from_store = False
+        self.may_change_ranks = False
+        """Whether the loop can continue from a kept state of another number of ranks."""
+        self._may_refuse = self.keeps_state and line.LAUNCHER in os.environ
+        """Whether the state outlives this run, and the user can confirm a change. A cluster's job has no such option."""
+        place = self._keeping.terms.place if self._keeping and self._may_refuse else None
+        self._review = Review(self._peers, self.say, place)
+        self._loader: Loader | None = None
+        self.is_discarded: Callable[[Exception], bool] = lambda error: False
+        """Returns whether the step in which the ranks' connection has failed is discarded, so that the script goes on."""
+
+    @property
+    def keeps_state(self) -> bool:
+        """Whether snapshots are also written to a state directory."""
+        return self._keeping is not None
+
+    @property
+    def is_branch(self) -> bool:
+        """Whether the snapshot to resume from is a copy of another run's state, so that this run needs its own folders."""
+        return self._review.is_branch
+
+    @property
+    def follows_failure(self) -> bool:
+        """Whether the snapshot before the last has turned out incomplete, so that a still older one is kept."""
+        return self._snapshots.follows_failure
+
+    def agree(self, value: T, reduce: Callable[[list[T]], T]) -> T:
+        """Return what ``reduce`` makes of the values of all ranks."""
+        return self._peers.agree(value, reduce)
+
+    def set_interval(self, every: int) -> None:
+        """Take a snapshot after each ``every`` steps, instead of choosing the interval."""
+        self._pace.set(every)
+
+    def connect(self, name: str) -> Peers:
+        """Return another group of all ranks, for use within ``unless_late``."""
+        peers = Peers(self._snapshots.network, name)
+        peers.barrier()  # it makes the connections, through which a rank learns that another has given up
+        return peers
+
+    @contextmanager
+    def unless_late(self) -> Iterator[None]:
+        """Skip the rest of the block, and all later snapshots, if a rank does not come within the script's timeout.
+
+        That rank may hang, or work alone for a reason. The script's own collectives show which, as they would without
+        DistroML. A lost rank cannot be told from one that has given up waiting, so the last snapshot stays.
+        """
+        try:
+            yield
+        except CollectiveBroken as error:
+            if self.is_discarded(error):
+                self._has_given_up = True
+                return
+            if not timeouts.are_applied():
+                raise
+            self._has_given_up = True
+            self.verifier.end()
+            self._snapshots.network.links.abort(str(error))
+            if timeouts.is_timeout(str(error)):
+                report(
+                    "a rank has kept the others waiting for longer than the script's timeout; "
+                    "if it does not hang, raise the timeout of the process groups"
+                )
+
+    def protect(self, state: State) -> None:
+        """Set what snapshots contain."""
+        self._state = state
+
+    def recover(self, first: int = 0, last: int = log.LAST_STEP) -> None:
+        """Select the newest snapshot for ``resume`` if its step is between ``first`` and ``last``.
+
+        It gives way to a kept state or to the script's own if it is outside that range, or if earlier starts have
+        failed from it.
+        """
+        label, had_any = self._snapshots.recover()
+        known = self._known_notes(label)
+        if self._keeping is not None:
+            self._loader = Loader(self._keeping, self._snapshots, self._peers, self.say)
+        loader = self._loader
+        self.notes.suspect = known.suspect
+        if known.attempts and known.resumed_step is None and label is not None:
+            known.resumed_step = label.step  # the start that took it has given up
+        if reason := self._why_suspect(known, loader):
+            assert known.resumed_step is not None
+            self.notes.suspect = notes.Suspect(known.resumed_step, self.rank_info.generation)
+            known.attempts = 0
+        elif label is None or known.is_from_store:
+            reason = "no snapshot in memory is whole for these ranks"
+        elif not first <= label.step <= last:
+            reason = f"the snapshot of step {label.step} is not among the steps of this loop"
+        else:
+            self.label, self.notes.decisions = label, known.decisions
+            self.notes.is_outdated = known.is_outdated
+        if self._keeping and loader:
+            self._consider_kept_states(self._keeping, loader, first)
+        if self.label is not None:
+            self.notes.attempts, self.notes.resumed_step = known.attempts + 1, self.label.step
+        if self.label is None and had_any:
+            self._go_without(reason)
+        elif self.label is None and self._files:
+            self._files.go_on()
+        self.write_notes()
+        self.verifier.recover(self._snapshots.complete, is_kept=self.is_from_store)
+        if self.label is not None:
+            self._find_edit(self.label.step)
+            if self.label.step > last:
+                self.drop("is beyond the last step of this loop", is_lost=True)
+
+    def check_settings(self) -> None:
+        """End the run if the selected snapshot would override values that the user has changed, and not confirmed.
+
+        ``resume`` does so too. All ranks call it earlier if they restore some variables on their way.
+        """
+        self._review.note(self._state)
+        earlier = partial(trial.read, self._directory, self.rank_info.rank)
+        if (verdict := self._review.check_settings(earlier)).needs_trial:
+            if self.agree(
+                trial.write(self._directory, self.rank_info.rank, self._review.start), all
+            ):
+                self._start_again(keeps_files=verdict.may_count_folders)
+            verdict = self._review.check_settings(earlier, may_try=False)
+        self._refuse(verdict.refusal)
+
+    def refuse_if_edited(self, problem: str) -> None:
+        """End the run if a changed script cannot continue from a state that is kept. It involves no other rank."""
+        if self._review.edit is None or not self._may_refuse:
+            return
+
+        def say_unless_ended() -> None:
+            time.sleep(REFUSING_S * (self.rank_info.rank > 0))
+            say(f"distroml: {self._review.refusal(problem)}")
+
+        self._exit(say_unless_ended, is_alone=True)
+
+    def drop(self, reason: str, *, is_lost: bool = False) -> None:
+        """Free the selected snapshot without loading it. ``reason`` is a predicate, such as "is from another loop".
+
+        Args:
+            is_lost: the script has not come to the snapshot's loop. That ends the run if an edit may be the cause, or
+                if the snapshot is all that an earlier run has left.
+        """
+        assert self.label is not None
+        if is_lost:
+            self._refuse_state(f"it {reason}")
+        self._review.close()
+        step, self.label = self.label.step, None
+        self.notes.attempts, self.notes.resumed_step, self.notes.is_from_store = 0, None, False
+        self.write_notes()
+        self._go_without(f"the snapshot of step {step} {reason}")
+
+    def position(self) -> Any:
+        """Return what this rank passed to ``after`` for the snapshot to resume from."""
+        assert self.label is not None
+        return position_in(*self._snapshots.blobs())[0]
+
+    def resume(self, step: int, position: object = None) -> int:
+        """Load the selected snapshot and return its step, or return ``step`` if there is none."""
+        label, self.label = self.label, None
+        self._step = step if label is None else label.step
+        self._pace.start_at(self._step)
+        self.check_settings()
+        edit = self._review.edit
+        if label is not None:
+            self._restore()
+            if self._files:
+                saved = position_in(*self._snapshots.blobs())[1]
+                if edit and edit.is_extra_rank:
+                    saved = saved._replace(logs=[])
+                places = self._review.places() if self.is_from_store else None
+                self._files.roll_back(saved, self._step, places)
+            self.say(f"the state of step {label.step} comes from {self.source}")
+            self._review.apply(label.step)
+            self._review.inherit()
+            self._review.close()
+        elif self._files:
+            self._files.begin_steps()
+        self.verifier.begin_steps(is_resumed=label is not None and edit is None)
+        self._reports.begins(lambda: self._step, is_resumed=label is not None)
+        if label is not None:
+            self._secure(position)
+        wait = torch.compiler.disable(self._before_update)
+        self._remove_hooks()
+        self._hooks = [
+            optimizer.register_step_pre_hook(wait) for optimizer in self._state.optimizers
+        ]
+        self._pace.start_at(self._step)
+        self.verifier.is_nearly_due = True
+        self._snapshots.network.is_dispensable = True
+        if self._keeping is not None:
+            self._keeping.begin()
+        return self._step
+
+    def after(self, completed: int, position: object = None, *, is_due: bool = False) -> None:
+        """Report a step, and take a snapshot if the caller or the interval asks for one.
+
+        ``position`` may be a function, which is called only for a snapshot.
+        """
+        stride = max(1, completed - self._step)  # a framework may count several updates as steps
+        self.count(completed)
+        if self._has_given_up:
+            return
+        self.verifier.end_step(completed, self._state)
+        if not self._is_settled(position) and (is_due or completed >= self._pace.due_step):
+            with self.unless_late():
+                if is_due or self._pace.is_set or self._is_idle():
+                    self._snapshot(position)
+        self.verifier.weigh(self._state)
+        self.verifier.is_nearly_due = completed + stride >= self._pace.due_step
+
+    def between_steps(self, position: object, *, is_due: bool = False) -> None:
+        """Take a snapshot after an evaluation or a save, if that has taken long enough to be worth one."""
+        self.count(self._step)
+        if self._has_given_up or self._is_settled(position):
+            return
+        with self.unless_late():
+            pace = self._pace
+            is_worth = pace.can_afford_one and not self._snapshots.is_busy
+            is_worth = (is_worth or pace.is_strict) and not self._background.hold_back()
+            if is_due or (pace.every == 1 if pace.is_set else self._peers.agree(is_worth, all)):
+                self._snapshot(position)
+
+    def miss(self, completed: int, why: str) -> None:
+        """Report a step after which no snapshot can be taken, and why, in the format of ``report``."""
+        self.count(completed)
+        report(why)
+        self._note_outdated(is_outdated=True)
+        if self._files:
+            self._files.miss()
+
+    def count(self, completed: int) -> None:
+        """Report a step without taking a snapshot."""
+        self._step = completed
+        self._snapshots.copies.join()  # the step may have had no update
+        self._reports.stepped(completed)
+        if self._files:
+            self._files.stepped(completed)
+        if self.notes.attempts:
+            self.notes.attempts, self.notes.is_from_store = 0, False
+            self.write_notes()
+
+    def end(self) -> None:
+        """Take no more snapshots. The last one stays, for a failure in the rest of the script."""
+        self._remove_hooks()
+        self.verifier.end()
+        if self._files:
+            self._files.end()
+        self._reports.ended()
+        self._snapshots.copies.join()
+        self._await_mirror()
+        self._end_keeping()
+
+    def give_up(self, why: str) -> None:
+        """Free the snapshots and take no more, so that a failure restarts from the script's own checkpoint."""
+        self.refuse_if_edited(why)
+        self._review.close()
+        self._has_given_up = True
+        self.verifier.end()
+        self.distrust()  # other ranks may still hold a whole snapshot
+        self._await_mirror()
+        self._snapshots.clear()
+        if self._files:
+            self._files.stop()
+        report(why)
+        self._end_keeping()
+
+    def distrust(self) -> None:
+        """Keep the next start from resuming where this one has."""
+        self.notes.attempts = MAX_ATTEMPTS
+        self.write_notes()
+
+    def disconnect(self) -> None:
+        """End all waits for other ranks. Any thread may call this."""
+        self._snapshots.network.links.abort("the generation is over")
+
+    def close(self) -> None:
+        """Disconnect, so that the process can ``begin`` again with other ranks. The snapshots stay in the arenas."""
+        _begun.remove(self)
+        self._remove_hooks()
+        self.verifier.end()
+        self._snapshots.close()
+        if self._keeping is not None:
+            self._keeping.close()
+
+    def write_notes(self) -> None:
+        notes.write(self._directory, self.rank_info.rank, self.notes)
+
+    def say(self, text: str) -> None:
+        """Print a line for all ranks."""
+        if self.rank_info.rank == 0:
+            say(f"distroml: {text}")
+
+    def _keep_tallies(self) -> None:
+        if self._files and self._keeping and os.path.isdir(place := self._keeping.terms.place):
+            self._files.keep_tallies_in(place)
+
+    def _known_notes(self, label: Label | None) -> notes.Notes:
+        """Return what the ranks of earlier generations have noted about a snapshot, on any node."""
+        is_first = self.rank_info.rank == self._snapshots.network.team[0]
+        found = self._peers.agree(notes.read(self._directory) if is_first else [], notes.newest)
+        return notes.merged(found, label.generation if label else 0)
+
+    def _why_suspect(self, known: notes.Notes, loader: Loader | None) -> str:
+        """Return why the snapshot that the last start selected must give way, with all later ones, if it must."""
+        step, rank_info = known.resumed_step, self.rank_info
+        if step is None:
+            return ""
+        if known.attempts >= (1 if rank_info.failed_at_start else MAX_ATTEMPTS):
+            return f"an earlier start made no step from the snapshot of step {step}"
+        # Most such errors are bugs, for which training is not worth beginning again.
+        if rank_info.failed_again and (rank_info.has_save or (loader and loader.has_older(step))):
+            return f"the snapshot of step {step} has led to the same error again"
+        return ""
+
+    def _consider_kept_states(self, keeper: Keeping, loader: Loader, first: int) -> None:
+        """Select a kept state unless memory has a snapshot."""
+        suspect = self.notes.suspect
+        if self.label is None and (label := loader.load_newest(first, suspect, code_digest())):
+            self.label, self.source, self.is_from_store = label, keeper.terms.place, True
+            self.notes.is_outdated = self.notes.is_from_store = True
+        is_lost = self.label is None and loader.has_lost_progress and self._may_refuse
+        if is_lost and not self.agree(self.rank_info.has_save, any):
+            self._refuse(wording.none_usable(keeper.terms.place))
+        self._announce_start(keeper)
+
+    def _announce_start(self, keeper: Keeping) -> None:
+        """Tell the writer where the ranks resume. A memory snapshot is kept too if an error has ended its start."""
+        if self.label is not None and not self.is_from_store and self.rank_info.has_raised:
+            keeper.have_written()
+        keeper.announce_start(self.label and self.label.step, code_digest())
+
+    def _secure(self, position: object) -> None:
+        """Take the loaded snapshot again, since the loss of a node has left parts of it without a copy."""
+        self._snapshot(position)
+
+    def _find_edit(self, step: int) -> None:
+        outline, find = self._snapshots.blobs()
+        blobs = [*map(find, position_in(outline, find)[2])]
+        occasion = Occasion(f"the state of step {step} in {self.source}")
+        if self._may_refuse and self._keeping and (state := self._loaded_state):
+            terms = self._keeping.terms
+            occasion = occasion._replace(
+                may_refuse=True,
+                is_confirmed=terms.accepts_changes,
+                is_of_another_run=state.name.run != terms.run,
+                is_branch=state.name.run == terms.branched_run,
+            )
+        self._review.open(blobs, occasion)
+        if (edit := self._review.edit) and edit.changes_ranks and not self.may_change_ranks:
+            self._refuse_edit("a framework's place in its data depends on the number of ranks")
+
+    @property
+    def _loaded_state(self) -> KeptState | None:
+        return self._loader.loaded if self._loader and self.is_from_store else None
+
+    def _refuse_state(self, problem: str, *, has_older: bool = False) -> None:
+        """End the run on all ranks together if a changed script, or a later run, cannot use its state."""
+        self._refuse_edit(problem)
+        state, keeper = self._loaded_state, self._keeping
+        if state and keeper and state.name.run != keeper.terms.run and self._may_refuse and not has_older:  # fmt: skip
+            self._refuse(self._review.refusal(problem))
+
+    def _start_again(self, *, keeps_files: bool) -> NoReturn:
+        """End all ranks at the loop, so that the next start can compare its values with this one's.
+
+        Unless it ``keeps_files``, the setup is undone, since a script may insist that its output folder is new.
+        """
+        self.notes.attempts, self.notes.resumed_step = 0, None
+        self.write_notes()
+        self._exit(self._peers.barrier, STARTS_AGAIN, keeps_files=keeps_files)
+
+    def _refuse_edit(self, problem: str) -> None:
+        """Do what ``refuse_if_edited`` does, on all ranks together."""
+        if self._review.edit is not None and self._may_refuse:
+            self._refuse(self._review.refusal(problem))
+
+    def _refuse(self, refusal: str) -> None:
+        """End the run together with all other ranks, unless ``refusal`` is empty."""
+        if refusal:
+            self.say(refusal)
+            self._exit(self._peers.barrier)
+
+    def _exit(
+        self,
+        at_last: Callable[[], None],
+        error: str = REFUSES,
+        *,
+        keeps_files: bool = False,
+        is_alone: bool = False,
+    ) -> NoReturn:
+        """Exit without training, and leave the kept state and the script's files as they were. No restart follows a refusal.
+
+        An exception would run the script's own handlers, which may save its untrained model over a checkpoint.
+        """
+        try:
+            with suppress(ValueError):  # it is not the main thread
+                signal.signal(signal.SIGTERM, signal.SIG_DFL)
+            with log.unseen(), suppress(KeyError, OSError):
+                Path(os.environ["TORCHELASTIC_ERROR_FILE"]).write_text(
+                    json.dumps({"message": error})
+                )
+            if self.is_from_store:  # or it would be written again, as this run's
+                self._snapshots.clear()
+            for stream in (sys.stdout, sys.stderr):
+                with suppress(Exception):  # the script may have replaced or closed it
+                    stream.flush()
+            if self._files and not keeps_files:
+                self._files.undo_setup(is_alone=is_alone)
+            at_last()
+        finally:
+            os._exit(MISCONFIGURED_EXIT if error == REFUSES else 1)
+
+    def _go_without(self, reason: str) -> None:
+        self.say(f"{reason}, so the script goes on from its own state")
+        self._snapshots.clear()
+        if self._files:
+            self._files.go_on()
+
+    def _note_outdated(self, *, is_outdated: bool) -> None:
+        if self.notes.is_outdated != is_outdated:
+            self.notes.is_outdated = is_outdated
+            self.write_notes()
+
+    def _remove_hooks(self) -> None:
+        while self._hooks:
+            self._hooks.pop().remove()
+
+    def _end_keeping(self) -> None:
+        if self._keeping is not None:
+            self._keeping.end()
+
+    def _is_settled(self, position: object) -> bool:
+        """Take the snapshot that was requested for this boundary, if any. Return whether no other may be taken here."""
+        if self._keeping is None:
+            return False
+        is_settled = False
+        with self.unless_late():
+            is_settled = self._keeping.pass_boundary(partial(self._snapshot_for_sure, position))
+        return is_settled or self._has_given_up
+
+    def _snapshot_for_sure(self, position: object) -> None:
+        self._background.wait()
+        self._snapshot(position)
+        self._snapshots.wait()
+        if self._snapshots.has_failed:  # a wrong prediction, which the next one does without
+            self._snapshot(position)
+
+    def _is_idle(self) -> bool:
+        """Return whether all ranks have sent the last snapshot and written their saves. If not, put off the next."""
+        is_sending = self._snapshots.is_busy and not self._pace.is_strict
+        if not self._peers.agree(is_sending or self._background.hold_back(), any):
+            return True
+        self._pace.put_off(self._step)
+        return False
+
+    def _before_update(self, *_: object) -> None:
+        """Let the update wait for the copy, and at an interval of 1 for replication, which bounds the loss to one step."""
+        self._snapshots.copies.before_update()
+        if self._pace.every == 1 and self._pace.is_strict:
+            began_s = time.monotonic()
+            self._await_mirror()
+            self._pace.charged_s += time.monotonic() - began_s
+
+    def _await_mirror(self) -> None:
+        with self.unless_late():
+            self._snapshots.wait()
+
+    def _snapshot(self, position: object) -> None:
+        if self._pace.is_set:
+            self._background.wait()
+        self._reports.await_saves()  # a restart from this snapshot would not write them again
+        snapshots, pace, ended_s = self._snapshots, self._pace, time.monotonic()
+        snapshots.wait()  # not charged: only a set interval or a save brings the script here early
+        sending_s, began_s, began_cpu_s = snapshots.sending_s, time.monotonic(), time.thread_time()
+        is_taken = self._take(position)
+        if is_taken and (taken := snapshots.attempted):
+            self.verifier.snapshot_taken(taken, oldest=snapshots.complete or taken)
+        if self._files:
+            self._files.after_snapshot(is_taken=is_taken, follows_failure=self.follows_failure)
+        pace.blocking_s, used_s = time.monotonic() - began_s, time.thread_time() - began_cpu_s
+        self._note_outdated(is_outdated=not is_taken)
+        is_warm = self.snapshot_count >= COLD_SNAPSHOTS or not is_taken
+        self.verifier.confer()
+        host_s, device_s = self.verifier.take_costs()
+        pace.charged_s += host_s
+        stalled_s = snapshots.copies.stalled_s + device_s
+        if every := pace.proposal(self._step, ended_s, stalled_s, sending_s, is_warm=is_warm):
+            pace.adopt(self._peers.agree(every, max))
+        elif not is_warm and (every := pace.first_proposal(self._step, ended_s, used_s)):
+            pace.every = self._peers.agree(every, max)
+        if is_taken:
+            self.snapshot_count += 1
+            self._reports.snapshot_taken(pace, self.rereading_s)
+        pace.count_from(self._step)
+
+    def _take(self, position: object) -> bool:
+        """Take a snapshot if all ranks can, and report this rank's reason if not."""
+        draft, problem, files = None, "", self._files and self._files.capture()
+        try:
+            place = position() if callable(position) else position
+            captured = self._state.capture((place, files, self._review.digests()))
+            captured = self._review.added_to(self.verifier.sharing(captured))
+            draft = self._snapshots.draft(self._step, captured)
+        except Exception as error:  # the script's own state_dict may raise anything
+            problem = f"its state cannot be copied ({type(error).__name__}: {error})"
+        try:
+            # An incomplete snapshot would change the result. The previous one is still valid.
+            is_taken = self._snapshots.take(None if self._reports.is_at_risk() else draft)
+        except NotFinite:
+            self._reports.obstacle(
+                "its weights are no longer finite; a restart goes back to the last ones that were"
+            )
+            return False
+        except TooLittleMemory as error:
+            if not self._pace.retry_steps:  # once, although the figures change
+                self._reports.obstacle(f"{error}; free memory, or spread the job over more nodes")
+            self._pace.retry_steps = 2 * self._pace.retry_steps or 1
+            return False
+        self._pace.retry_steps = 0
+        self._reports.obstacle(problem)
+        return is_taken
+
+    def _restore(self) -> None:
+        """Load the selected snapshot, together with all other ranks.
+
+        If any rank fails, all drop the snapshot and raise, so that the next start goes further back.
+        """
+        problems, is_edited = [], self._review.edit is not None
+        try:
+            models = self._review.saved_models()
+            state = self._state if models is None else self._state.with_modules(models)
+            # A fix may change the data.
+            with self.verifier.tolerating() if is_edited else nullcontext():
+                state.restore(*self._snapshots.blobs())
+        except Exception as error:
+            kind = "" if isinstance(error, DistroMLError) else f"{type(error).__name__}: "
+            problems.append((self.rank_info.rank, f"{kind}{error}"))
+        for rank, problem in self._peers.agree(problems, _first):
+            self._load_failed(rank, problem)
+        if self._loader is not None:
+            self._refuse(self._review.check_loaded(self._loader.digests_of))
+
+    def _load_failed(self, rank: int, problem: str) -> NoReturn:
+        has_older = self._loader is not None and self._loader.has_older(self._step)
+        self._refuse_state(problem, has_older=has_older)
+        self._snapshots.clear()
+        self.distrust()
+        self._peers.barrier()
+        raise DistroMLError(
+            f"DistroML cannot load its snapshot on rank {rank} ({problem}). {GIVES_WAY}"
+        )
+
+
+def _first(problems: list[list[tuple[int, str]]]) -> list[tuple[int, str]]:
+    return min(filter(None, problems), default=[])

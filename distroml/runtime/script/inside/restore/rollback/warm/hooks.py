@@ -1,0 +1,110 @@
+"""Hooks that make ``torch.distributed`` create detachable groups, for a script that has a loop of DistroML's."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import multiprocessing
+import os
+from collections.abc import Callable
+from typing import Any
+
+import torch
+import torch.distributed as c10d
+from torch.distributed import distributed_c10d
+from torch.nn.parallel import DistributedDataParallel
+
+from distroml.runtime.script.inside import mentions, rehearsal
+from distroml.runtime.script.inside.groups import hooks as group_hooks
+from distroml.runtime.script.inside.groups.detachable.group import DetachableGroup
+from distroml.runtime.script.inside.groups.detachable.link import link
+from distroml.runtime.script.inside.groups.hooks import Made, NewGroup
+from distroml.runtime.script.inside.groups.worker_link import place_in_environment
+from distroml.runtime.script.inside.injected import line
+from distroml.runtime.script.inside.injected.hooks.features import STEERS
+from distroml.runtime.script.inside.injected.hooks.table import REHEARSAL
+from distroml.runtime.script.inside.restore.rollback.warm import recorded
+from distroml.runtime.training import torch_compat
+from distroml.runtime.training.torch_compat import Part
+
+
+def init_process_group(init: Callable[..., None], /, *arguments: Any, **named: Any) -> None:
+    """Call torch's function of this name such that the script's groups can detach, if a standby process may rehearse."""
+    if not rehearsal.is_rehearsing() and not _is_wanted():
+        init(*arguments, **named)
+        return
+    _install()
+    if link.is_dry:
+        options = inspect.signature(init).bind(*arguments, **named).arguments
+        for name, value in zip(("rank", "world_size"), place_in_environment(), strict=True):
+            options[name] = value if options.get(name, -1) == -1 else options[name]
+        init(**options | {"init_method": None, "store": c10d.HashStore()})
+    else:
+        init(*arguments, **named)
+
+
+def _is_wanted() -> bool:
+    is_rank = not line.is_under_torchrun() and multiprocessing.parent_process() is None
+    if not is_rank or not mentions.calls("steps", "epochs", "batches"):
+        return False
+    link.obstacle = link.obstacle or torch_compat.probe(Part.IN_PLACE)
+    return not link.obstacle
+
+
+@functools.cache
+def _install() -> None:
+    recorded.replay_if_rehearsing()
+    group_hooks.install(_new_group)
+    REHEARSAL.steer(c10d, name := torch_compat.BROADCAST_COALESCED, _broadcast_coalesced)
+    REHEARSAL.replace(c10d, name, torch_compat.never_compiled(getattr(c10d, name)))
+    REHEARSAL.steer(DistributedDataParallel, "register_comm_hook", _register_comm_hook)
+    REHEARSAL.steer(DistributedDataParallel, torch_compat.BUILTIN_HOOK, _register_builtin_hook)
+    torch_compat.compile_as_group(DetachableGroup)
+    REHEARSAL.note("ProcessGroupVariable.is_process_group", STEERS)
+
+
+def _new_group(new: NewGroup) -> Made:
+    link.count += 1
+    if not link.is_dry and (reason := link.obstacle or _why_plain(new.backend)):
+        link.give_up(reason)
+        return new.plain()
+    return link.make_group(new)
+
+
+def _why_plain(backend: str) -> str:
+    """Return why a group with this backend is left to torch, or an empty string."""
+    backends = distributed_c10d.BackendConfig(c10d.Backend(backend)).get_device_backend_map()
+    if {*backends.values()} == {"gloo"}:
+        return ""
+    if others := {*backends.values()} - {"gloo", "nccl"}:
+        return f"its backend {min(others)} cannot be replaced while the script runs"
+    if os.environ.get(line.REHEARSES) != line.ON_SPARES and torch.accelerator.device_count():
+        return "its ranks use their hosts' GPUs, and the run had no spare host when they started"
+    return ""
+
+
+def _broadcast_coalesced(
+    send: Callable[..., None], /, process_group: Any, tensors: Any, *more: Any, **named: Any
+) -> None:
+    link.sends_weights, known = True, link.taint.count
+    try:
+        send(process_group, tensors, *more, **named)
+    finally:
+        link.sends_weights = False
+    if link.taint.count > known:  # native code has copied the stand-ins there
+        link.taint.add(tensors)
+
+
+def _register_comm_hook(
+    register: Callable[..., None], /, wrapper: object, state: object, hook: object
+) -> None:
+    if state is not None and not isinstance(state, c10d.ProcessGroup):
+        link.give_up("its DDP has a hook with a state, which a discarded step would change")
+    register(wrapper, state, hook)
+
+
+def _register_builtin_hook(register: Callable[..., None], /, *arguments: Any, **named: Any) -> None:
+    link.give_up(
+        "its DDP has a built-in hook, which accepts only the results of torch's own groups"
+    )
+    register(*arguments, **named)

@@ -1,0 +1,112 @@
+"""The training of a generation in which no process has restarted.
+
+Whatever goes wrong here may be due to what the processes did before. It therefore never counts against the snapshot: all
+ranks restart from that same snapshot, which stays until the first step has been checked.
+"""
+
+from __future__ import annotations
+
+import sys
+from contextlib import suppress
+from pathlib import Path
+from typing import NoReturn
+
+from distroml.runtime.script.inside import log, rehearsal
+from distroml.runtime.script.inside.injected.hooks.imports import without_collections
+from distroml.runtime.script.inside.restore.rollback.plans import RankInfo
+from distroml.runtime.script.inside.restore.rollback.training import Training
+from distroml.runtime.script.inside.restore.rollback.warm.first_step import FirstStep
+
+
+def restart(reason: str) -> NoReturn:
+    """End this process, so that all ranks restart from the snapshot."""
+    for stream in (sys.stdout, sys.stderr):
+        with suppress(Exception):  # the script may have replaced or closed it
+            stream.flush()
+    rehearsal.refuse(reason)
+
+
+class Rejoined(Training):
+    """A ``Training`` that can only resume from the memory snapshot."""
+
+    def __init__(self, directory: Path, rank_info: RankInfo, every: int | None) -> None:
+        super().__init__(directory, rank_info, every)
+        self.is_checked = False
+        """Whether the first step has shown no difference."""
+        self._first_step: FirstStep | None = None
+
+    def recover(self, first: int = 0, last: int = log.LAST_STEP) -> None:
+        label, _ = self._snapshots.recover(checks_trained=False)
+        known = self._known_notes(label)
+        if label is None or not first <= label.step <= last:
+            restart("no snapshot in memory is whole, and among the steps of this loop")
+        if known.is_outdated or known.attempts:
+            restart(f"the script's own save may be better than the snapshot of step {label.step}")
+        self.label, self.notes.suspect, self.notes.resumed_step = label, known.suspect, label.step
+        if self._keeping is not None:
+            self._announce_start(self._keeping)
+        self.write_notes()
+        self.verifier.recover(self._snapshots.complete)
+        self._find_edit(label.step)
+        if self._review.edit is not None:
+            restart("the script has been edited, so its processes run different versions")
+
+    def resume(self, step: int, position: object = None) -> int:
+        # Loading makes many short-lived objects, for which the collector would walk all imports.
+        with without_collections():
+            step = super().resume(step, position)
+        self._first_step = FirstStep(self._differs)
+        return step
+
+    def after(self, completed: int, position: object = None, *, is_due: bool = False) -> None:
+        self._check(completed)
+        super().after(completed, position, is_due=is_due)
+
+    def between_steps(self, position: object, *, is_due: bool = False) -> None:
+        if self.is_checked:
+            super().between_steps(position, is_due=is_due)
+
+    def count(self, completed: int) -> None:
+        if completed > self._step:
+            self._check(completed)
+        if self.is_checked:
+            super().count(completed)
+
+    def end(self) -> None:
+        if self._first_step is not None:
+            self._first_step.close()
+        super().end()
+
+    def drop(self, reason: str, *, is_lost: bool = False) -> None:
+        restart(f"the snapshot {reason}")
+
+    def give_up(self, why: str) -> None:
+        if self._first_step is None:
+            restart(why or "the script has not come to the place of its snapshot")
+        super().give_up(why)
+
+    def refuse_if_edited(self, problem: str) -> None:
+        if self._first_step is None:
+            restart(f"the script has not come to the place of its snapshot: {problem}")
+
+    def _load_failed(self, rank: int, problem: str) -> NoReturn:
+        restart(f"rank {rank} cannot load the snapshot into its running process ({problem})")
+
+    def _secure(self, position: object) -> None:
+        if self._snapshots.has_moved:
+            super()._secure(position)
+        elif self._files:
+            self._files.capture()  # a restart must undo the coming step too
+
+    def _check(self, completed: int) -> None:
+        if self.is_checked or self._first_step is None:
+            return
+        self.verifier.end_step(completed, self._state)
+        if difference := self._first_step.end(self.agree):
+            self._differs(difference)
+        if difference := self.verifier.settle():
+            restart(f"the repeated step differs from the lost one: {difference}")
+        self.is_checked = True
+
+    def _differs(self, difference: str) -> NoReturn:
+        rehearsal.refuse(f"the ranks make different collectives in their first step: {difference}")

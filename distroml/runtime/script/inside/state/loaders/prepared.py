@@ -1,0 +1,120 @@
+"""Resuming an epoch of a loader from ``accelerator.prepare``, for Trainer and custom Accelerate loops.
+
+Accelerate's iterator is a generator that stays one batch ahead. A newcomer primes it with a dummy batch, which it
+discards, and skips the collectives that the survivors have long since completed.
+"""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Generator, Iterator
+from typing import Any
+
+import torch
+
+from distroml.runtime.script.inside.injected.hooks.table import MEMORY
+from distroml.runtime.script.inside.patching import replaced
+from distroml.runtime.script.inside.probing import Need, why_unfit
+from distroml.runtime.script.inside.state.loaders.tracking import track, why_not_trackable
+
+_DISPATCHER = "accelerate.data_loader:DataLoaderDispatcher"
+_OF_DISPATCHERS = (
+    Need(f"{_DISPATCHER}.__iter__", names=("stop_iteration", "first_batch", "next_batch_info")),
+    Need(f"{_DISPATCHER}._fetch_batches", names=("_stop_iteration",)),
+    Need("accelerate.data_loader:broadcast"),
+    Need("accelerate.data_loader:concatenate", ("dim",)),
+)
+
+
+def why_not_resumable(loader: object) -> str | None:
+    """Return why a replacement process could not resume an epoch of this loader, or None if it can."""
+    return why_not_trackable(loader) or why_unfit(_OF_DISPATCHERS if _dispatches(loader) else ())
+
+
+class PreparedEpoch:
+    """One resumable epoch of a ``DataLoaderShard``, or of a ``DataLoaderDispatcher`` (rank 0 loads for all).
+
+    Args:
+        iterator: the loader's iterator, before its first batch.
+    """
+
+    def __init__(self, loader: Any, iterator: Generator[Any, None, None]) -> None:
+        if not inspect.isgenerator(iterator):
+            raise TypeError(
+                f"the loader's iterator is a {type(iterator).__name__}, not a generator"
+            )
+        self._loader, self.iterator = loader, iterator
+        self._dispatches = _dispatches(loader)
+        self.batches = track(loader, "training", ahead=_batches_per_fetch(loader))
+        self.batches.begin()
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the iterator has yielded its last batch."""
+        if (state := inspect.getgeneratorstate(self.iterator)) != inspect.GEN_SUSPENDED:
+            return state == inspect.GEN_CLOSED
+        if self._dispatches:
+            return bool(inspect.getgeneratorlocals(self.iterator)["stop_iteration"])
+        return self.batches.progress.has_ended
+
+    def state_dict(self) -> dict[str, Any]:
+        has_begun = inspect.getgeneratorstate(self.iterator) == inspect.GEN_SUSPENDED
+        state = {"has_begun": has_begun, "batches": self.batches.state_dict()}
+        if has_begun and self._dispatches:
+            names = inspect.getgeneratorlocals(self.iterator)
+            # The dispatcher pads the epoch's last batch with the first samples.
+            state["dispatch"] = (
+                names["first_batch"],
+                names["next_batch_info"],
+                self._loader._stop_iteration,
+            )
+        return state
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Advance the iterator to the lost process's position, using ``Batches.restore``."""
+        if not state["has_begun"]:
+            self.batches.restore(state["batches"])
+            return
+        self._loader.skip_batches = 0  # they are among the batches that are read again
+        if self._dispatches:
+            self._resume_dispatcher(state["batches"], *state["dispatch"])
+            return
+        self.batches.resume(state["batches"], held=1, first=[()])
+        with replaced(self._loader, "rng_types", None):
+            next(self.iterator)
+
+    def _resume_dispatcher(
+        self, saved: dict[str, Any], first: Any, info: Any, is_last: bool
+    ) -> None:
+        loader, module = self._loader, sys.modules["accelerate.data_loader"]
+        count, per_fetch = saved["progress"]["count"], _batches_per_fetch(loader)
+        held = count % per_fetch if is_last else min(count, per_fetch)
+        dummy = torch.zeros(loader.state.num_processes) if first is None else first
+        fetched = [(dummy, info)]
+
+        def fetch(batches: Iterator[Any]) -> tuple[Any, Any]:
+            if fetched:
+                return fetched.pop()
+            loader._stop_iteration = is_last
+            parts = [next(batches) for _ in range(held)]
+            if not parts:  # only rank 0 loads
+                return None, info
+            return parts[0] if loader.split_batches else module.concatenate(parts, dim=0), info
+
+        self.batches.resume(saved, held)
+        with (
+            MEMORY.replaced(module, "broadcast", lambda batch, **_: dummy),
+            MEMORY.replaced(loader, "slice_fn", lambda batch, *_, **__: batch),
+            MEMORY.replaced(loader, "_fetch_batches", fetch),
+        ):
+            next(self.iterator)
+
+
+def _dispatches(loader: object) -> bool:
+    return any(base.__name__ == "DataLoaderDispatcher" for base in type(loader).__mro__)
+
+
+def _batches_per_fetch(loader: Any) -> int:
+    loads_for_all = _dispatches(loader) and not loader.split_batches
+    return loader.state.num_processes if loads_for_all else 1

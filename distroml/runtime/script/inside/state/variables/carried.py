@@ -1,0 +1,388 @@
+"""A script's variables as part of its rank's state. Each is restored in a replacement process, or reported by name."""
+
+from __future__ import annotations
+
+import os
+import re
+import time
+from collections.abc import Callable, Container, Iterable, Mapping
+from contextlib import suppress
+from typing import Any
+
+from distroml.errors import DistroMLError
+from distroml.runtime.control.worker_side.console import say
+from distroml.runtime.script.inside import log
+from distroml.runtime.script.inside.state.capture.addresses import Originals
+from distroml.runtime.script.inside.state.capture.byte_logs import ByteLog
+from distroml.runtime.script.inside.state.capture.optimizers import (
+    is_in_snapshot,
+    is_users_optimizer,
+)
+from distroml.runtime.script.inside.state.edits import credentials, edit, schedules, settings
+from distroml.runtime.script.inside.state.variables.changes import Changes
+from distroml.runtime.script.inside.state.variables.edited import EditedRestoration, Moves
+from distroml.runtime.script.inside.state.variables.entries import Entry, Origin, Table, entries_in
+from distroml.runtime.script.inside.state.variables.frames import Locals, is_bookkeeping
+from distroml.runtime.script.inside.state.variables.process import Processes
+from distroml.runtime.script.inside.state.variables.readers import TOO_LARGE
+from distroml.runtime.script.inside.state.variables.restoring import Restoration
+from distroml.runtime.script.inside.state.variables.watch import Watch, form_of, state_of
+from distroml.runtime.training.state.values.variables.decoding import scope_named
+from distroml.runtime.training.state.values.variables.policy import Apart, reference_to
+from distroml.runtime.training.state.values.variables.search import Found, Path, spelled
+from distroml.runtime.training.torch_compat import is_of_fsdp
+
+MAX_NAMED = 5
+MAX_ATTEMPTS = 3
+"""The number of attempts per scan. A scan fails if another thread changes a container during it."""
+
+_KEEP_AS_DATA = "keep such state in numbers, tensors, containers, your own objects, or an object with a state_dict that exists before training"
+_NAMES_ITERATOR = re.compile(
+    r"copied \((generator|\w*iterator|chain|cycle|enumerate|islice|map|zip)\)"
+)
+_KEEP_SMALLER = "keep it the same on all ranks, in tensors, or make it smaller"
+_MAKE_THE_SAME = "seed what draws it, so that each start of the script makes the same"
+
+
+class NotCarried(DistroMLError):
+    """A variable of the lost process cannot be restored in this process."""
+
+
+Mark = tuple[bytes, ...]
+"""The small variables at some moment, as the parts of the table's log."""
+
+
+class Variables:
+    """All script variables that are reachable from ``roots``, as a stateful object.
+
+    Create it when the training loop starts, before a checkpoint is loaded.
+
+    Args:
+        apart: returns the objects that a newcomer restores by other means, in the same order in every process.
+        ignores: returns whether to skip a name of an object, or of a dict of globals.
+        epoch: returns a value that changes with each epoch.
+        is_replayed: returns whether a value is an iterator that a newcomer pulls forward, and that needs no copy.
+        is_plain: returns whether the attributes of a library's object may be restored like the script's own.
+    """
+
+    def __init__(
+        self,
+        roots: Callable[[], Mapping[str, object]],
+        apart: Callable[[], Iterable[object]] = tuple,
+        ignores: Callable[[object, str], bool] = lambda owner, name: False,
+        epoch: Callable[[], object] = lambda: None,
+        is_replayed: Callable[[object], bool] = lambda value: False,
+        is_plain: Callable[[object], bool] = lambda value: False,
+    ) -> None:
+        self._roots, self._apart, self._epoch = roots, apart, epoch
+        self._watch = Watch(
+            lambda owner, name: (
+                ignores(owner, name) or is_of_fsdp(owner, name) or is_in_snapshot(owner, name)
+            ),
+            is_plain,
+        )
+        self._watch.is_replayed = is_replayed
+        self._optimizers: list[Callable[[], object]] = []
+        """Weak references to optimizers of user-defined classes, whose attributes are in no ``state_dict``."""
+        self._clock_s = time.monotonic()
+        self._last_epoch: object = None
+        self.iterator_advice = ""
+        """What to advise if an iterator cannot be restored, in place of the general advice."""
+        self.is_training = self._is_scanned = False
+        self.is_used = False
+        """Whether this process has made steps that a restoration must undo, or has had stand-ins in its setup."""
+        self._failure = ""
+        """The reason why the last scan is incomplete, or an empty string."""
+        self._unwatched: list[Path] = []
+        self._new_functions: set[str] = set()
+        """The roots of the present scan that are functions which the last scan did not find running."""
+        self._adopted: list[Path] = []
+        self._scopes: dict[str, object] = {}
+        """The modules and classes that only the lost process had reached, through objects made during training."""
+        self._originals = Originals({})
+        """The tensors within the variables that are copied whole, such as long lists and a library's objects."""
+        self._replaced: dict[Path, list[str]] = {}
+        self._revision: tuple[Moves, set[Path]] | None = None
+        """The variables that the last restoration into an edited script has found moved, and outdated."""
+        if (sources := log.sources()) is not None:
+            credentials.learn({name: file.text for name, file in sources.files.copy().items()})
+        if found := self._scan(lambda path: "top"):
+            self._originals = Originals(_copied_whole(found))
+            self._note_settings(found)
+
+    def begin_with(self, root: str) -> None:
+        """Rescan, treating the new objects under ``root`` as setup that a replacement process repeats by itself."""
+        self._scan(lambda path: "setup" if path[0] == root else self._origin(path))
+
+    def scan(self, *, is_thorough: bool) -> Changes:
+        """Scan the variables for the next ``state_dict``, and return the changes that were detected late.
+
+        With ``is_thorough``, the per-step time budget is ignored, and all changes of contents are returned too.
+        """
+        before, self._last_epoch = self._last_epoch, self._epoch()
+        begins_epoch = self.is_training and before != self._last_epoch
+        self._scan(self._origin, is_thorough=is_thorough, begins_epoch=begins_epoch)
+        self.is_training = self._is_scanned = True
+        return Changes(
+            [*map(spelled, self._watch.late)],
+            [*map(spelled, self._watch.changed)] if is_thorough else [],
+        )
+
+    def state_dict(self) -> dict[str, Any]:
+        if not self._is_scanned:
+            self.scan(is_thorough=False)
+        self._is_scanned, watch = False, self._watch
+        log.at_risk("variables", *self._risk())
+        return {
+            "table": watch.table.flush(),
+            "logs": dict(watch.logs),
+            "replaced": [place for places in self._replaced.values() for place in places],
+            "failure": self._failure,
+            "unverified": (self._unwatched + watch.unverified)[: MAX_NAMED + 1],
+            "pid": os.getpid(),
+            "clock_s": self._clock_s,
+        }
+
+    def mark(self) -> Mark:
+        """Return the present values of the small variables."""
+        self._scan(self._origin)
+        return tuple(self._watch.table.flush().parts)
+
+    def changed_since(self, mark: Mark) -> set[Path]:
+        """Return the variables that have changed or appeared since ``mark``, which counts as the start of training."""
+        self.is_training = True
+        before, now = _entries_at(mark), _entries_at(self.mark())
+        return {path for path, entry in now.items() if before.get(path) != entry}
+
+    def go_back_to(
+        self, mark: Mark, state: dict[str, Any] | None = None, but: Container[Path] = ()
+    ) -> None:
+        """Restore as many variables as possible to another process's ``mark``.
+
+        Args:
+            state: a later state of that process. It serves for large values, and for all that is within ``but``.
+        """
+        later = entries_in(state["table"]) if state else {}
+        entries = {
+            path: later.get(path, entry) if entry.parts is None and entry.form != "alias" else entry
+            for path, entry in _entries_at(mark).items()
+            if not _is_within(path, but)
+        }
+        entries |= {path: entry for path, entry in later.items() if _is_within(path, but)}
+        self._restore(
+            state or {"logs": {}, "replaced": [], "clock_s": self._clock_s, "pid": 0}, entries
+        )
+
+    def revised(self, mark: Mark | None) -> Mark | None:
+        """Return the lost process's mark as an edited script would have made it, going by the last restoration."""
+        if mark is None or self._revision is None:
+            return mark
+        (moves, outdated), table = self._revision, Table()
+        for path, entry in moves.applied_to(_entries_at(mark)).items():
+            if path not in outdated:
+                table.put(path, entry)
+        return tuple(table.flush().parts)
+
+    def load_what_fits(self, state: dict[str, Any]) -> None:
+        """Restore as many variables as possible, before the loaders are advanced to their positions."""
+        self._restore(state, entries_in(state["table"]))
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore the script's variables from the lost process's state.
+
+        Raises:
+            NotCarried: a required variable cannot be restored, or the scan failed. The message says which.
+        """
+        entries = entries_in(state["table"])
+        restoration = self._restore(state, entries)
+        if restoration is None or state["failure"]:
+            raise NotCarried(state["failure"] or self._failure)
+        if self.is_used:
+            restoration.undo_the_rest()
+        if restoration.failed:
+            first = min(restoration.failed, key=len)
+            origin = entries[first].origin if first in entries else "training"
+            raise NotCarried("; ".join(_explained(restoration.failed, origin)))
+        logs, left_out = state["logs"], []
+        if isinstance(restoration, EditedRestoration):
+            entries, logs, left_out = (
+                restoration.moves.applied_to(entries),
+                {},
+                restoration.left_out,
+            )
+        self._continue(restoration, entries, logs)
+        for paths, text in (
+            (
+                self._adopted,
+                "the new process takes the lost one's values of {}"
+                + "; what it has opened or written under its own stays there"
+                * (not log.has_undo_log()),
+            ),
+            (
+                restoration.differing,
+                "the new process keeps its own {}, where the lost one had other values",
+            ),
+            (left_out, "the changed script has no place for the state's {}"),
+            (
+                state["unverified"],
+                "too large to be compared in full in each step: {}. If only the lost rank had just changed a few elements, that change is lost",
+            ),
+        ):
+            if paths:
+                say(f"distroml: {text.format(_named(paths))}")
+
+    def _note_settings(self, found: Found) -> None:
+        if log.sources() is None:
+            return
+        entries = self._watch.table.entries
+        for variable in found:
+            with suppress(RuntimeError):  # another thread has changed a dict
+                credentials.learn_from(variable.path[-1], variable.value)
+        for variable in found:
+            entry, value = entries.get(variable.path), variable.value
+            if schedules.note(variable.path, value):
+                continue
+            if not entry or entry.obstacle or entry.form not in ("value", "items", "state"):
+                continue
+            if is_bookkeeping(variable.owner, variable.path[-1]):
+                continue
+            with suppress(RuntimeError):
+                if entry.form == "state":
+                    settings.note(variable.path, state_of(value), entry.digest)
+                elif not callable(value):
+                    settings.note(variable.path, value, entry.digest)
+
+    def _origin(self, path: Path) -> Origin:
+        # A newcomer has called a new function too, so its variables need not be those of one process.
+        return "training" if self.is_training and path[0] not in self._new_functions else "setup"
+
+    def _scan(self, origin_of: Callable[[Path], Origin], **how: bool) -> Found | None:
+        """Scan the variables. On an error, record it and return None rather than fail the script."""
+        watch = self._watch
+        for _ in range(MAX_ATTEMPTS):
+            try:
+                if not self.is_training:  # the framework is still making its objects
+                    apart = list(self._apart())
+                    watch.apart = Apart(apart)
+                    self._optimizers = [
+                        reference_to(obj) for obj in apart if is_users_optimizer(obj)
+                    ]
+                    watch.search.forget()
+                optimizers = {
+                    f"optimizer[{index}]": reference()
+                    for index, reference in enumerate(self._optimizers)
+                }
+                roots = {**self._scopes, **self._roots(), **optimizers}
+                functions = {name for name, root in roots.items() if type(root) is Locals}
+                self._new_functions = functions - watch.root_names()
+                found = watch.scan(roots, origin_of, **how)
+            except Exception as error:
+                self._failure = f"its variables cannot be read ({type(error).__name__}: {error})"
+                watch.search.forget()
+                continue
+            if changed := self._originals.roots.intersection(watch.changed):
+                values = {variable.path: variable.value for variable in found}
+                for path in changed:
+                    self._replaced[path] = self._originals.replaced({path: values[path]})
+            limits = "max_variables", "max_in_libraries"
+            self._unwatched = [
+                found.exhausted[limit][:3] for limit in limits if limit in found.exhausted
+            ]
+            self._failure = ""
+            if beyond := found.exhausted.get("max_variables"):
+                self._failure = (
+                    f"it has too many variables to watch, such as those in '{spelled(beyond)}'"
+                )
+            return found
+        return None
+
+    def _risk(self) -> tuple[str, str]:
+        if self._failure or not self._watch.risks:
+            return self._failure, ""
+        reason, advice = _explained(self._watch.risks, "training")
+        return reason, (_NAMES_ITERATOR.search(reason) and self.iterator_advice) or advice
+
+    def _restore(self, state: dict[str, Any], entries: dict[Path, Entry]) -> Restoration | None:
+        for name in {str(path[0]) for path in entries} - self._watch.root_names():
+            with suppress(LookupError):
+                self._scopes[name] = scope_named(name)
+        if (found := self._scan(self._origin, begins_epoch=True)) is None:
+            return None
+        addresses = {*found.homes, *map(id, self._apart())}
+        processes = Processes(self._clock_s, state["clock_s"], state["pid"], addresses)
+        if edit.current is None:
+            restoration = Restoration(self._watch, found, entries, state["logs"], processes)
+        else:
+            moves = Moves(entries, found)
+            entries = moves.applied_to(entries)
+            logs = {moves.of(path): byte_log for path, byte_log in state["logs"].items()}
+            restoration = EditedRestoration(
+                edit.current, moves, self._watch, found, entries, logs, processes
+            )
+            self._revision = moves, restoration.outdated
+        whole = {
+            variable.path: variable.value
+            for variable in found
+            if variable.path in self._originals.roots and variable.path in entries
+            if entries[variable.path].form in ("items", "state")
+        }
+        with self._originals.kept(lambda: whole, state["replaced"]):
+            restoration.run()
+            whole = {path: restoration.values.get(path) for path in whole}
+        for path, value in whole.items():
+            if value is not restoration.values.get(path):
+                restoration.assign(path, value)
+        self._adopted += restoration.adopted
+        return restoration
+
+    def _continue(
+        self, restoration: Restoration, entries: dict[Path, Entry], logs: dict[Path, Any]
+    ) -> None:
+        """Continue the lost process's variable table and change logs, so that this process can be replaced too."""
+        watch = self._watch
+        for path, lost in entries.items():
+            own = watch.table.entries.get(path)
+            if path in restoration.values and (own is None or own[:3] != lost[:3]):
+                watch.follow(path, restoration.values[path], lost)
+        self._scan(lambda path: entries[path].origin if path in entries else "setup")
+        for path, byte_log in logs.items():
+            if byte_log is not None and entries[path][:2] == ("items", "training"):
+                watch.continue_log(path, byte_log)
+        self.is_training, self._last_epoch = True, self._epoch()
+
+
+def _entries_at(mark: Mark) -> dict[Path, Entry]:
+    return entries_in(ByteLog("", mark))
+
+
+def _is_within(path: Path, paths: Container[Path]) -> bool:
+    return any(path[:end] in paths for end in range(1, len(path) + 1))
+
+
+def _copied_whole(found: Found) -> dict[Path, object]:
+    return {
+        variable.path: variable.value
+        for variable in found
+        if variable.path not in found.owners and not found.is_alias(variable)
+        if form_of(variable.value) in ("items", "state")
+    }
+
+
+def _explained(obstacles: Mapping[Path, str], origin: Origin) -> tuple[str, str]:
+    """Return a reason that names the variables, and the advice for the first one."""
+    first = min(obstacles, key=len)
+    obstacle = obstacles[first]
+    what, advice = "is not what the lost process had before its first step", _MAKE_THE_SAME
+    if origin == "training":
+        what = "has changed during training"
+        advice = _KEEP_SMALLER if obstacle == TOO_LARGE else _KEEP_AS_DATA
+    others = [path for path in obstacles if path[: len(first)] != first]
+    more = f" (nor can {_named(others)} be carried)" if others else ""
+    return f"'{spelled(first)}' {what}, and {obstacle}{more}", advice
+
+
+def _named(paths: Iterable[Path]) -> str:
+    names = list(dict.fromkeys(map(spelled, paths)))
+    return ", ".join(f"'{name}'" for name in names[:MAX_NAMED]) + " and more" * (
+        len(names) > MAX_NAMED
+    )
