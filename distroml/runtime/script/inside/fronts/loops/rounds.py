@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from torch import nn
 
-from distroml.runtime.script.inside.restore.rollback.staging.digests import digests_now
+from distroml.runtime.script.inside.state.capture.digests import digests_of
 from distroml.runtime.script.inside.state.edits import edit
 from distroml.runtime.script.inside.state.edits.lines import Lines
 from distroml.runtime.script.inside.state.variables.frames import Callers
@@ -75,7 +75,7 @@ def signs_of(modules: Mapping[str, nn.Module], updates: Iterable[int]) -> Signs:
     with suppress(Exception):  # what cannot be read is reported by the first snapshot
         for module in modules.values():
             tensors = [local_of(parameter).detach() for parameter in module.parameters()]
-            weights.update(b"".join(digests_now(tensors)))
+            weights.update(b"".join(digests_of(tensors)))
     with suppress(Exception):
         limits = Limits(MAX_VARIABLES, enters=_may_hold_counters)
         for variable in variables(Callers(may_end=True).roots(), limits):

@@ -41,9 +41,8 @@ from distroml.runtime.script.inside.restore.rollback.plans import (
     RankInfo,
 )
 from distroml.runtime.script.inside.restore.rollback.staging.copies import Copies
-from distroml.runtime.script.inside.restore.rollback.staging.digests import ROW_BYTES
 from distroml.runtime.script.inside.restore.rollback.staging.streams import has_streams
-from distroml.runtime.script.inside.state.capture.digests import digest_of, digests_of
+from distroml.runtime.script.inside.state.capture.digests import ROW_BYTES, digest_of, digests_of
 from distroml.runtime.training import torch_compat
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 

@@ -33,7 +33,7 @@ from distroml.runtime.script.inside.restore.replay.snapshots.trained.tensors imp
 )
 from distroml.runtime.script.inside.state.capture import addresses, pickling
 from distroml.runtime.script.inside.state.capture.byte_logs import ByteLog
-from distroml.runtime.script.inside.state.capture.digests import checksum_of
+from distroml.runtime.script.inside.state.capture.digests import checksum_of, digests_of
 from distroml.runtime.script.inside.state.capture.models import ModelState, check_same_names
 from distroml.runtime.script.inside.state.capture.optimizers import optimizers_within
 from distroml.runtime.script.inside.state.capture.randomness import Randomness
@@ -184,10 +184,8 @@ class Snapshots:
 
     def last_note(self) -> Note:
         """Return the message for other ranks at the end of training, which holds a checksum of all parameters."""
-        digest = blake3()
-        for parameter in self._parts().parameters.values():
-            digest.update(tensor_view(parameter) if parameter.numel() else b"")
-        return Note(None, 0, int.from_bytes(digest.digest(7)))
+        digests = digests_of([*self._parts().parameters.values()])
+        return Note(None, 0, int.from_bytes(blake3(b"".join(digests)).digest(7)))
 
     def tensors(self, boundary: int) -> Tensors | None:
         """Return the tensors at ``boundary``, or None if the script has modified one that has no copy."""

@@ -19,8 +19,8 @@ from distroml.runtime.script.inside.restore.rollback.blobs.buckets import Bucket
 from distroml.runtime.script.inside.restore.rollback.blobs.device import OwnDevice
 from distroml.runtime.script.inside.restore.rollback.blobs.weights import Table, Weights
 from distroml.runtime.script.inside.restore.rollback.plans import Digest
-from distroml.runtime.script.inside.restore.rollback.staging.digests import digests_now
 from distroml.runtime.script.inside.state.capture import addresses, pickling, shards
+from distroml.runtime.script.inside.state.capture.digests import digests_of
 from distroml.runtime.script.inside.state.capture.models import (
     ModelState,
     check_same_names,
@@ -299,7 +299,7 @@ class State:
         This catches a ``load_state_dict`` that ignores or changes its input.
         """
         apart, *_ = self._take_apart(self._read())
-        if set(digests_now(apart.tensors)) != expected:
+        if set(digests_of(apart.tensors)) != expected:
             raise DistroMLError("its models and optimizers did not take their state back unchanged")
 
     def _with_gradients(self) -> list[nn.Parameter]:

@@ -23,8 +23,8 @@ from distroml.runtime.script.inside.restore.rollback.kept.starts.version import 
 )
 from distroml.runtime.script.inside.restore.rollback.network.peers import Peers
 from distroml.runtime.script.inside.restore.rollback.plans import Digest
-from distroml.runtime.script.inside.restore.rollback.staging.digests import digests_now
 from distroml.runtime.script.inside.state.capture import shards
+from distroml.runtime.script.inside.state.capture.digests import digests_of
 from distroml.runtime.script.inside.state.edits import edit, places, schedules, starts, translation
 from distroml.runtime.script.inside.state.edits.edit import Edit
 from distroml.runtime.script.inside.state.edits.places import Places
@@ -128,7 +128,7 @@ class Review:
             start = start._replace(data=inputs.without_outputs(start.data, sources))
             version = Version.of(sources, start, len(self._peers.ranks), self._modules)
             self._contents, self._blobs = contents, version.blobs()
-            self._digests = digests_now(self._blobs)
+            self._digests = digests_of(self._blobs)
         return self._digests
 
     def added_to(self, captured: Captured) -> Captured:
@@ -211,15 +211,15 @@ class Review:
 
     # --- after it is loaded ---
 
-    def check_loaded(self, digests_of: Callable[[int], Collection[Digest]]) -> str:
+    def check_loaded(self, blobs_of: Callable[[int], Collection[Digest]]) -> str:
         """Return a refusal for what only loading has shown: new values inside the loop, or ranks that were no replicas.
 
         Args:
-            digests_of: returns the blobs of an old rank.
+            blobs_of: returns the blobs of an old rank.
         """
         if (found := self.edit) is None or self._saved is None or not self._occasion.may_refuse:
             return ""
-        if found.changes_ranks and not self._were_replicas(digests_of, self._saved.rank_count):
+        if found.changes_ranks and not self._were_replicas(blobs_of, self._saved.rank_count):
             return self.refusal("each of its ranks has other weights or another optimizer state")
         if found.is_confirmed or not (changes := self._described(self._late_changes())):
             return ""
@@ -352,13 +352,13 @@ class Review:
             return Verdict(wording.unconfirmed(self._causes, occasion.subject, self._described(changed)))  # fmt: skip
         return Verdict()
 
-    def _were_replicas(self, digests_of: Callable[[int], Collection[Digest]], count: int) -> bool:
+    def _were_replicas(self, blobs_of: Callable[[int], Collection[Digest]], count: int) -> bool:
         tensors = [part for module in self._modules.values() for part in module.parameters()]
         for optimizer in self._optimizers:
             slots = (slots for slots in optimizer.state.values() if isinstance(slots, dict))
             tensors += (slot for own in slots for slot in own.values() if isinstance(slot, Tensor))
-        others = digests_of((self._peers.rank + 1) % count)
-        own = digests_now([tensor.detach() for tensor in tensors if tensor.numel()])
+        others = blobs_of((self._peers.rank + 1) % count)
+        own = digests_of([tensor.detach() for tensor in tensors if tensor.numel()])
         return self._peers.agree(all(digest in others for digest in own), all)
 
     def _late_changes(self) -> set[Path]:
