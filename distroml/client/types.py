@@ -94,6 +94,8 @@ class Protection(TypedDict):
     save_step: int | None
     reason: str
     advice: str
+    reasons: NotRequired[list[str]]
+    changes: NotRequired[list[str]]
     may_change_result: NotRequired[bool]
     state_write: NotRequired[StateWrite | None]
     is_provisional: NotRequired[bool]

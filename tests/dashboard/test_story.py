@@ -144,6 +144,7 @@ async def test_the_cost_of_a_failure_changes_without_a_step(api: Api, tab: Tab) 
     report(node, all={"script": holds}, rank1={"script": replace(holds, risk=risk)})
     await expect(tab.page.get_by_text("the steps since the save of step 1,200")).to_be_visible()
     await expect(tab.page.get_by_text(f"Advice: {risk.advice}")).to_be_visible()
+    await expect(tab.page.get_by_text("Plan: restart.")).to_be_visible()
     await tab.screenshot("story-protection")
 
     for interval, cost in ((1, "at most one step"), (8, "the steps since the last snapshot")):

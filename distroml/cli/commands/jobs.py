@@ -131,18 +131,21 @@ def show_job(found: types.JobView) -> None:
 
 def _protection(job: types.JobView) -> Iterator[tuple[str, object]]:
     """Yield (label, value) pairs that describe what a failure would cost the job now."""
-    from distroml.common.text.losses import cost_text
+    from distroml.common.text.losses import cost_text, plan_text
 
     if protection := job.get("protection"):
-        is_inexact = protection.get("may_change_result", False)
+        is_inexact, plan = protection.get("may_change_result", False), protection.get("plan")
         cost = cost_text(
             protection["loses"],
             protection["save_step"],
             protection["reason"],
+            plan["restore"] if plan else None,
             may_change_result=is_inexact,
         )
         yield "protection", f"a failure now would cost {cost}"
         yield "  because", protection["reason"]
+        if plan:
+            yield "  plan", plan_text(plan["restore"], plan["reason"], protection["reason"])
         if protection["advice"]:
             yield "  advice", protection["advice"]
         if write := protection.get("state_write"):

@@ -1,4 +1,4 @@
-"""Tells what a failure would cost a job, and the one change that improves it. Pure."""
+"""Tells what a failure would cost a job, its plan, and the one change that improves it. Pure."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections import Counter, deque
 from typing import TYPE_CHECKING, Final
 
 from distroml.cli.report.verdicts import INDENT, wrapped
-from distroml.common.text.losses import COSTS, MAX_KINDS, cost_text, kind_of
+from distroml.common.text.losses import COSTS, MAX_KINDS, cost_text, kind_of, plan_text
 
 if TYPE_CHECKING:
     from distroml.client.types import JobView, Protection
@@ -23,7 +23,7 @@ class Exposure:
     def __init__(self, columns: int) -> None:
         self._columns = columns
         self._kind, self._since_s, self._told = "", 0.0, ""
-        self._step = 0
+        self._step, self._restore = 0, ""
         self._times: Counter[str] = Counter()
         self._heard: deque[str] = deque(maxlen=MAX_KINDS)
 
@@ -50,18 +50,26 @@ class Exposure:
         return [self._lines(protection, is_in_place=bool(job["spec"].get("in_place")))]
 
     def _lines(self, protection: Protection, *, is_in_place: bool) -> list[str]:
+        plan = protection.get("plan")
+        restore = plan["restore"] if plan else None
         cost = cost_text(
             protection["loses"],
             protection["save_step"],
             protection["reason"],
+            restore,
             may_change_result=protection.get("may_change_result", False),
         )
-        if is_in_place and protection["loses"] != "no_step":
+        if is_in_place and protection["loses"] != "no_step" and restore != "rollback":
             cost += " despite --in-place"
-        reason = "; ".join(filter(self._is_news, protection["reason"].split("; ")))
+        reasons = protection.get("reasons") or [protection["reason"]]
+        reason = "; ".join(filter(self._is_news, reasons))
         lines = wrapped(f"{COSTS} {cost}{reason and ': '}{reason}", self._columns)
-        if self._is_news(advice := protection["advice"].partition("; ")[0]):
-            self._heard.append(f"; {advice}")
+        if plan and plan["restore"] != self._restore:
+            self._restore = plan["restore"]
+            text = plan_text(plan["restore"], plan["reason"], protection["reason"])
+            lines += wrapped(f"{INDENT}Plan: {text}.", self._columns)
+        if self._is_news(advice := (protection.get("changes") or [protection["advice"]])[0]):
+            self._heard.append(advice)
             lines += wrapped(f"{INDENT}{advice[:1].upper()}{advice[1:]}.", self._columns)
         return lines
 

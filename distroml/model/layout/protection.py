@@ -59,6 +59,8 @@ class Protection(Struct, frozen=True, kw_only=True):
             description="human-readable advice on what to change; may be empty; several pieces are separated by semicolons, the most effective first"
         ),
     ]
+    reasons: Annotated[tuple[str, ...], Meta(description="the clauses of reason")] = ()
+    changes: Annotated[tuple[str, ...], Meta(description="the pieces of advice")] = ()
     may_change_result: Annotated[
         bool,
         Meta(
@@ -77,7 +79,7 @@ class Protection(Struct, frozen=True, kw_only=True):
     plan: Annotated[
         Plan | None,
         Meta(
-            description="how a script's state is restored; null for an adapter, and until a rank has shown it"
+            description="how a failure now would restore a script's state; null for an adapter, until the ranks have shown it, and if the job would end"
         ),
     ] = None
 
@@ -108,7 +110,7 @@ def protection_of(job: Job, ranks: Sequence[WorkerFact]) -> Protection | None:
     protection = _of_script(job.spec, generation, scripts, risk, _from_disk(job, scripts))
     protection = replace(protection, is_provisional=not (risk or is_settled(job, ranks)))
     costs = [script.writing for script in scripts if script.writing is not None]
-    return replace(protection, state_write=state_write_of(job.spec, costs), plan=_plan(scripts))
+    return replace(protection, state_write=state_write_of(job.spec, costs))
 
 
 def first_risk(ranks: Sequence[WorkerFact]) -> Risk | None:
@@ -193,10 +195,10 @@ def _copy_interval(spec: JobSpec) -> Risk | None:
 # --- scripts ---------------------------------------------------------------------------------------------------
 
 
-def _plan(scripts: list[ScriptFact]) -> Plan | None:
-    """Return the weakest of the ranks' plans, since one rank's obstacle holds for all."""
-    plans = [script.plan for script in scripts if script.plan is not None]
-    return min(plans, key=lambda plan: [*Restore].index(plan.restore), default=None)
+def _plan(scripts: list[ScriptFact], restore: Restore, reason: str) -> Plan:
+    """Return the plan with which a rank has announced this way of restoring, or else make one with ``reason``."""
+    plans = (script.plan for script in scripts if script.plan and script.plan.restore is restore)
+    return next(plans, Plan(restore, reason, takes_snapshots=restore is Restore.ROLLBACK))
 
 
 def _of_script(
@@ -210,17 +212,23 @@ def _of_script(
         generation.members
     )
     if in_memory and spec.max_restarts and not risk:
-        protection = _from_memory(scripts, restart)
+        plan = _plan(scripts, Restore.ROLLBACK, "it takes memory snapshots")
+        protection = replace(_from_memory(scripts, restart), plan=plan)
         if rereading_s := max(script.rereading_s for script in scripts):
             delay = rereading(rereading_s)
             protection = _adding(protection, delay.reason, delay.advice)
         return _with_loss_of_all(protection, restart, spec, generation, scripts)
-    if risk := risk or _why_it_restarts(spec, generation, scripts):
-        return _because(risk, restart)
+    if cause := risk or _why_it_restarts(spec, generation, scripts):
+        protection = _because(cause, restart)
+        is_shown = risk or any(script.recovery is Recovery.RESTART for script in scripts)
+        if is_shown and spec.max_restarts:
+            return replace(protection, plan=_plan(scripts, Restore.RESTART, cause.reason))
+        return protection
     interval = _copied_by_script(spec, max(script.copy_every_n_steps for script in scripts))
     protection = _from_survivors(
         "a new process would get the state from a survivor", restart, interval
     )
+    protection = replace(protection, plan=_plan(scripts, Restore.REPLAY, "its ranks can survive"))
     return _with_loss_of_all(protection, restart, spec, generation, scripts)
 
 
@@ -367,7 +375,7 @@ def _copied_every(steps: int, field: str = "compression.copy_every_n_steps") -> 
 def _from_survivors(reason: str, restart: Protection, interval: Risk | None) -> Protection:
     if interval is not None:
         return _since_save(None, interval.reason, interval.advice)
-    return Protection(loses=Loss.NO_STEP, save_step=restart.save_step, reason=reason, advice="")
+    return _assessed(Loss.NO_STEP, restart.save_step, reason, "")
 
 
 def _with_node_loss(
@@ -393,19 +401,27 @@ def _with_node_loss(
 
 
 def _since_save(step: int | None, reason: str, advice: str = "") -> Protection:
-    return Protection(loses=Loss.STEPS_SINCE_SAVE, save_step=step, reason=reason, advice=advice)
+    return _assessed(Loss.STEPS_SINCE_SAVE, step, reason, advice)
 
 
 def _everything(reason: str, advice: str) -> Protection:
-    return Protection(loses=Loss.EVERYTHING, save_step=None, reason=reason, advice=advice)
+    return _assessed(Loss.EVERYTHING, None, reason, advice)
+
+
+def _assessed(loses: Loss, step: int | None, reason: str, advice: str) -> Protection:
+    return _adding(Protection(loses=loses, save_step=step, reason="", advice=""), reason, advice)
 
 
 def _because(risk: Risk, restart: Protection) -> Protection:
     """Return the assessment of a full ``restart``, with the ``risk`` that forces it prepended."""
-    cause = replace(restart, reason=risk.reason, advice=risk.advice)
-    return _adding(cause, restart.reason, restart.advice)
+    return _worded(restart, (risk.reason, *restart.reasons), (risk.advice, *restart.changes))
 
 
 def _adding(protection: Protection, reason: str, advice: str) -> Protection:
-    advice = "; ".join(filter(None, (protection.advice, advice)))
-    return replace(protection, reason=f"{protection.reason}; {reason}", advice=advice)
+    return _worded(protection, (*protection.reasons, reason), (*protection.changes, advice))
+
+
+def _worded(protection: Protection, reasons: tuple[str, ...], changes: Sequence[str]) -> Protection:
+    changes = tuple(filter(None, changes))
+    reason, advice = "; ".join(reasons), "; ".join(changes)
+    return replace(protection, reason=reason, advice=advice, reasons=reasons, changes=changes)

@@ -16,6 +16,7 @@ from distroml.common.text.losses import (
     add_kind,
     cost_text,
     kind_of,
+    plan_text,
 )
 from distroml.model import Job
 from distroml.model.layout.protection import Loss, first_risk, is_settled, protection_of, state_risk
@@ -65,13 +66,16 @@ class Announcer:
         at_risk = state_risk(ranks)
         if self._last and has_ended and (at_risk is None or at_risk.reason in self._last):
             return lines
+        plan = protection.plan
         cost = cost_text(
             protection.loses,
             protection.save_step,
             protection.reason,
+            plan.restore if plan else None,
             may_change_result=protection.may_change_result,
         )
         line = f"distroml: {COSTS} {cost}: {protection.reason}"
+        line += f". Plan: {plan_text(plan.restore, plan.reason, line)}" if plan else ""
         line += f". Advice: {protection.advice}" if protection.advice else ""
         if line != self._last and self._is_due(line, protection.loses, now_s):
             self._last = line

@@ -21,6 +21,7 @@ UNSAVED = {
     "save_step": None,
     "reason": "it has no save",
     "advice": "wrap its loops; save at intervals",
+    "changes": ["wrap its loops", "save at intervals"],
 }
 
 

@@ -2,7 +2,7 @@ import type { Schema } from "@/api/client";
 import { IS_REPORT } from "@/model/setting";
 import type { Tone } from "@/model/statuses";
 import { Notice } from "@/ui/Notice";
-import { costOf } from "./cost";
+import { costOf, planOf } from "./cost";
 
 type Forecast = Schema["Protection"];
 
@@ -19,6 +19,7 @@ export function Protection({ forecast }: { forecast: Forecast }) {
         </strong>
         : {forecast.reason}.
       </p>
+      {forecast.plan && <p>Plan: {planOf(forecast.plan, forecast.reason)}.</p>}
       {forecast.advice && <p>Advice: {forecast.advice}.</p>}
     </Notice>
   );

@@ -78,7 +78,7 @@ class Nest:
         self._step = self._counted = 0
         """The number of completed steps, and the number of updates when the last one was counted."""
         self._has_trained = self._names_objects_inside = False
-        self._is_asked = False
+        self._is_asked = self._owes_summary = False
         self._obstacle = ""
         """Why no loop can take snapshots, as "reason; advice"."""
         passes.watch()
@@ -234,7 +234,8 @@ class Nest:
         loops = [*loop.outer, loop]
         if not self._has_trained:
             self._has_trained, self._step = True, self._training.agree(self._step, max)
-            self._describe(loops)
+            self._warn_of_unmarked_epochs(loops)
+            self._owes_summary = True
         position = partial(self._position, loops)
         # A state directory should end up with the final weights.
         is_due = self._training.keeps_state and not loop.outer and loop.is_at_last_number
@@ -246,6 +247,9 @@ class Nest:
             self._training.after(self._step, position, is_due=is_due)
         else:
             self._training.between_steps(position, is_due=is_due)
+        if self._owes_summary and self._training.snapshot_count:
+            self._owes_summary = False
+            self._training.say(f"snapshots protect {self._objects.summary()}")
         if is_step:
             self._warm.outermost = loops[0].site and loops[0].site.lines
             self._warm.why_not_back = dry.why_not_back([loops[0], *self._others(loops)])
@@ -311,8 +315,7 @@ class Nest:
             loop for loop in self._loops.values() if loop not in loops and not loop.cursor.has_ended
         ]
 
-    def _describe(self, loops: list[Loop]) -> None:
-        self._training.say(f"snapshots protect {self._objects.summary()}")
+    def _warn_of_unmarked_epochs(self, loops: list[Loop]) -> None:
         site = loops[-1].site
         if site and site.statement and not any(loop.is_epochs for loop in loops):
             for unmarked in [round_ for round_ in site.rounds if round_.is_users][-1:]:

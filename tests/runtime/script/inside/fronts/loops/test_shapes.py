@@ -61,4 +61,6 @@ def test_a_resume_late_in_an_epoch_loads_few_samples(launch, tmp_path, shape):
 @pytest.mark.slow
 @pytest.mark.parametrize("shape", UNPROTECTED)
 def test_what_is_not_protected_is_named_and_ends_right(launch, tmp_path, shape):
-    assert UNPROTECTED[shape] in compare(launch, tmp_path, shape, "step:9").said
+    said = compare(launch, tmp_path, shape, "step:9").said
+    assert UNPROTECTED[shape] in said
+    assert shape not in ("counted_outside", "uneven") or "snapshots protect" not in said
