@@ -15,7 +15,7 @@ REPORTS = """
     for step in range(3):
         log.at_risk("one", f"it has lost {step + attempt()} things", "find them")
         log.at_risk("one", "")
-        log.snapshot_taken(1, 9 + 20 * step)
+        log.snapshot_taken(1, 9 + 20 * step, is_estimate=False)
     if rank == 1:
         log.at_risk("other", "it zips")
         if attempt() == 0:
