@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Mapping
 
 from distroml.model.layout.script_plan import Options
@@ -11,3 +12,8 @@ from distroml.runtime.script.inside.injected import line
 def options_in(environ: Mapping[str, str]) -> Options:
     keeps_state, ranks = bool(environ.get(line.STATE_SOCKET)), int(environ.get("WORLD_SIZE", "1"))
     return Options(line.IN_PLACE in environ, keeps_state, ranks)
+
+
+def has_elastic() -> bool:
+    """Return whether this process has loaded ``distroml.elastic``, which brings its own recovery."""
+    return f"{__package__}.elastic.run" in sys.modules

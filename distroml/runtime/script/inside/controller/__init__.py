@@ -15,18 +15,22 @@ from msgspec.structs import replace
 
 from distroml.model.layout.script_plan import Front, Observed, Restore, plan_of
 from distroml.runtime.script.inside import log, rehearsal
+from distroml.runtime.script.inside.controller import resuming
 from distroml.runtime.script.inside.controller.replay import ReplayWithSnapshots
 from distroml.runtime.script.inside.controller.resuming import OwnSave
 from distroml.runtime.script.inside.controller.rollback import Rollback
 from distroml.runtime.script.inside.options import options_in
 from distroml.runtime.script.inside.restore.replay.loop import ResumePoint
 from distroml.runtime.script.inside.restore.replay.session import session
+from distroml.runtime.script.inside.restore.rollback.training import Training
 from distroml.runtime.script.inside.restore.rollback.warm import loop as warm
 from distroml.runtime.script.inside.restore.rollback.warm.loop import WarmLoop
+from distroml.runtime.script.inside.restore.rollback.warm.recorded import replay_if_rehearsing
 from distroml.runtime.script.inside.state import alone
 from distroml.runtime.script.inside.state.capture.byte_logs import ByteLog
 from distroml.runtime.script.inside.state.capture.stateful import Accessors, Stateful
 from distroml.runtime.script.inside.state.inventory import Inventory
+from distroml.runtime.script.inside.state.loaders import tracking
 from distroml.runtime.script.inside.state.variables.changes import Changes
 
 __all__ = ["Accessors", "ByteLog", "Changes", "Inventory", "ResumePoint", "Stateful"]
@@ -64,10 +68,24 @@ _observed = Observed()
 _own_save: OwnSave = int
 
 
-def observe_framework(name: str, own_save: OwnSave = int) -> None:
-    """Announce a framework's loop, before asking for its ``resume_point``. All ranks must call this."""
+def awaits_front() -> bool:
+    """Return whether neither a marked loop nor a framework's loop has been announced."""
+    return not _observed.name
+
+
+def rehearses_marked_loop() -> bool:
+    """Return whether this process rehearses as a rank whose loop has turned out to be marked."""
+    return replay_if_rehearsing() is not None
+
+
+def observe_framework(name: str, own_save: OwnSave = int, *, may_be_marked: bool = False) -> None:
+    """Announce a framework's loop, before asking for its ``resume_point``. All ranks must call this.
+
+    Args:
+        may_be_marked: the loop is the script's own, so ``begin_loop`` may still take over before the first step.
+    """
     global _own_save
-    _own_save = own_save
+    _own_save, resuming.may_be_marked = own_save, may_be_marked
     _observe(front=Front.FRAMEWORK, name=name)
 
 
@@ -79,18 +97,21 @@ def observe_sharding(name: str) -> None:
     _observe(front=Front.FRAMEWORK, sharding=name)
 
 
-def begin_loop(name: str, every: int | None, obstacle: str = "") -> WarmLoop | None:
+def begin_loop(
+    name: str, every: int | None, obstacle: str = "", training: Training | None = None
+) -> WarmLoop | None:
     """Begin the rollback of a script's own loop, or return None if it can take no snapshots. All ranks decide the same.
 
     Args:
         name: the function that marks the loop.
         every: the interval that the script has asked for.
         obstacle: a reason against snapshots that the front knows.
+        training: what ``training.peek`` has returned.
     """
     if not log.begins_loop():
         return None
     _observe(front=Front.LOOP, name=name)
-    return warm.begin(every, obstacle)
+    return warm.begin(every, obstacle, training)
 
 
 def _observe(**facts: Any) -> None:
@@ -100,6 +121,8 @@ def _observe(**facts: Any) -> None:
         return
     _observed, options = replace(_observed, **facts), options_in(os.environ)
     log.observed(_observed.front, _observed.name, _observed.sharding)
+    if "name" in facts:
+        tracking.stop_intercepting()
     is_loop = _observed.front is Front.LOOP
     # A single rank never has a session, which is no obstacle to a rollback.
     is_replay_over = not is_loop and _recovery.keeps_survivors and options.ranks > 1

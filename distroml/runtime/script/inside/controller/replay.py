@@ -65,6 +65,9 @@ class ReplayWithSnapshots:
         raise DistroMLError(f"{reason}. {GIVES_WAY}")
 
     def leave(self, reason: str) -> None:
+        if (training := self._training) is not None and not training.snapshot_count:
+            self._training = None
+            training.put_back()
         session.leave(reason)
 
     def resume_point(self) -> ResumePoint | None:
@@ -130,6 +133,8 @@ class ReplayWithSnapshots:
         if training and (place := resuming.recover(training, self._own_save)) and training.label:
             self._goal = ResumePoint(training.label.step, place.position)
             self._decisions = place.decisions
+        if training and training.is_closed:
+            self._training = None
 
     def _connect(self, group: RankGroup) -> SnapshotsInReplay | None:
         self._training = saved_state.connect(group, self._reports)

@@ -15,6 +15,8 @@ from distroml.runtime.script.inside.state.variables.changes import Changes
 
 OwnSave = Callable[[], int]
 """Returns the step of the checkpoint that the script has asked to resume from, or 0."""
+may_be_marked = False
+"""Whether the framework's loop is the script's own, which may turn out to be marked."""
 
 
 class Place(NamedTuple):
@@ -37,10 +39,19 @@ def state_of(
 
 
 def recover(training: Training, own_save: OwnSave) -> Place | None:
-    """Select the snapshot to resume from, unless the script is about to load a later save of its own."""
+    """Select the snapshot to resume from, unless the script is about to load a later save of its own.
+
+    If a marked loop has taken the snapshot and may follow, the training is closed.
+    """
     training.verifier.watch_loaders()
     training.recover(training.agree(_step_of(own_save), min) if training.keeps_state else 0)
     if training.label is None:
+        return None
+    if not training.is_of_framework:
+        if may_be_marked:
+            training.put_back()
+        else:
+            training.drop("is from another loop", is_lost=True)
         return None
     place = Place(*training.position())
     return place._replace(decisions=[]) if training.is_branch else place

@@ -64,7 +64,9 @@ class Rollback:
         raise DistroMLError(f"{reason}. {GIVES_WAY}")
 
     def leave(self, reason: str) -> None:
-        self._is_active = False
+        training, self._is_active = self._training, False
+        if training is not None and not (training.is_closed or training.snapshot_count):
+            training.put_back()
         report("")
 
     def resume_point(self) -> ResumePoint | None:
@@ -145,6 +147,7 @@ class Rollback:
                 self._snapshot_boundary = place.boundary
                 self._goal = ResumePoint(training.label.step, place.position)
                 training.notes.decisions.setdefault(0, place.decisions)
+            self._is_active = not training.is_closed
         return self._training if self.is_active else None
 
     def _begin(self, training: Training, state: Inventory, here: ResumePoint) -> None:

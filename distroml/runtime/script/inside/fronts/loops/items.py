@@ -19,8 +19,15 @@ from distroml.runtime.script.inside.fronts.loops.options import Options
 _loops: weakref.WeakValueDictionary[int, Loop] = weakref.WeakValueDictionary()
 """The marked loops that the script still holds, in the order in which it made them."""
 _numbers = itertools.count()
-_nests: list[Nest | None] = []
-"""This process's nest, once it has begun a loop. It is None if no snapshots can be taken."""
+_nests: list[Nest] = []
+"""This process's nests. All but the last have turned out to have no marked loop."""
+MAX_DORMANT = 4
+"""The number of calls of ``epochs(n)`` without ``batches`` after which further ones are plain at once."""
+
+
+def follows_tentative() -> bool:
+    """Return whether a loop over ``epochs(n)`` that begins now could turn out to be marked."""
+    return _nest() is not None or (len(_nests) < MAX_DORMANT and controller.awaits_front())
 
 
 class Items:
@@ -41,9 +48,8 @@ class Items:
         return self
 
     def __next__(self) -> Any:
-        if not _nests and get_worker_info() is None:
-            _nests.append(None)
-            _nests[0] = _begin(self._loop.options)
+        if _nest() is None and not self._loop.is_plain and get_worker_info() is None:
+            _nests.append(Nest(_loops))
         item = nest.advance(self._loop) if (nest := _nest()) else self._loop.cursor.fetch()
         if item is END:
             self._leave()
@@ -60,9 +66,4 @@ class Items:
 
 
 def _nest() -> Nest | None:
-    return _nests[0] if _nests else None
-
-
-def _begin(options: Options) -> Nest | None:
-    warm = controller.begin_loop("marked loops", options.every)
-    return None if warm is None else Nest(warm, _loops)
+    return _nests[-1] if _nests and not _nests[-1].is_dropped else None

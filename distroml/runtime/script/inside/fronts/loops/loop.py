@@ -89,6 +89,8 @@ class Loop:
     """The number of updates before its present item."""
     is_resumed: bool = False
     """Whether the lost process had begun its present item."""
+    is_plain: bool = False
+    """Whether it was tentative, and has turned out not to be marked."""
     round_start: RoundStart | None = None
     start: Mark | None = None
     """The script's variables before its first item."""

@@ -1,6 +1,9 @@
 """Follows a script through its marked loops, and offers a snapshot wherever a restart could resume.
 
 That is between two items of a loop whose body has just updated the weights, and between two epochs.
+
+``epochs(n)`` is marked only if ``batches`` follows inside it. Until then the nest is *dormant*: it notes what a snapshot
+will need of the outer loop, and tells nobody. A restart cannot wait that long, so there the snapshot decides.
 """
 
 from __future__ import annotations
@@ -20,7 +23,7 @@ from torch.distributed.algorithms.join import Join
 from distroml.errors import DistroMLError
 from distroml.model.reports import GIVES_WAY
 from distroml.runtime.control.worker_side.console import say
-from distroml.runtime.script.inside import log
+from distroml.runtime.script.inside import controller, log
 from distroml.runtime.script.inside.fronts.loops import sites, starting
 from distroml.runtime.script.inside.fronts.loops.data import passes
 from distroml.runtime.script.inside.fronts.loops.data.cursor import END
@@ -43,14 +46,21 @@ from distroml.runtime.script.inside.fronts.loops.resuming.fast_forward import (
 from distroml.runtime.script.inside.fronts.loops.rounds import signs_of
 from distroml.runtime.script.inside.fronts.loops.sites import Site
 from distroml.runtime.script.inside.fronts.loops.updates import Updates
+from distroml.runtime.script.inside.groups.detachable.link import link
 from distroml.runtime.script.inside.injected.hooks.features import STEERS
 from distroml.runtime.script.inside.injected.hooks.table import MEMORY
+from distroml.runtime.script.inside.restore.rollback import training as trainings
+from distroml.runtime.script.inside.restore.rollback.blobs.tensors import State
+from distroml.runtime.script.inside.restore.rollback.kept.starts.review import end_setup
 from distroml.runtime.script.inside.restore.rollback.training import Training, report
 from distroml.runtime.script.inside.restore.rollback.warm.loop import WarmLoop
+from distroml.runtime.script.inside.restore.rollback.warm.recorded import replay_if_rehearsing
 from distroml.runtime.script.inside.state.capture.randomness import Randomness
 from distroml.runtime.script.inside.state.counting import iterators_that_wait
+from distroml.runtime.script.inside.state.edits import edit
 from distroml.runtime.script.inside.state.edits.lines import Lines
 from distroml.runtime.script.inside.state.inventory.objects import ScriptObjects
+from distroml.runtime.script.inside.state.loaders import tracking
 from distroml.runtime.script.inside.state.loaders.batches import Batches, NotRepeatable
 
 MAX_OBSERVED_ITEMS = 8
@@ -67,9 +77,16 @@ class Nest:
     """
 
     _objects: ScriptObjects
+    _warm: WarmLoop
 
-    def __init__(self, warm: WarmLoop, loops: Mapping[int, Loop]) -> None:
-        self._warm, self._loops, self.updates = warm, loops, Updates()
+    def __init__(self, loops: Mapping[int, Loop]) -> None:
+        self._loops, self.updates = loops, Updates()
+        self._is_dormant = True
+        self.is_dropped = False
+        """Whether no marked loop has come while it was dormant."""
+        self._is_unprotected = False
+        """Whether the ranks have found that they can take no snapshots."""
+        self._early_state: State | None = None
         self._owner = os.getpid(), threading.get_ident()
         self._open: list[Loop] = []
         """The loops that a ``for`` statement has begun and not left."""
@@ -81,8 +98,7 @@ class Nest:
         self._is_asked = self._owes_summary = False
         self._obstacle = ""
         """Why no loop can take snapshots, as "reason; advice"."""
-        passes.watch()
-        self._fast_forward = None if warm.is_rehearsing else _fast_forward_of(warm.training)
+        self._fast_forward: FastForward | None = None
 
     @property
     def _training(self) -> Training:
@@ -94,7 +110,11 @@ class Nest:
             return loop.cursor.fetch()  # for the item of another loop, or in the background
         self._is_asked = True
         try:
-            return self._advance(loop)
+            if self._is_dormant and not loop.is_plain:
+                self._wake_if_marked(loop)
+            if self._is_unprotected or loop.is_plain:
+                return loop.cursor.fetch()
+            return self._advance_dormant(loop) if self._is_dormant else self._advance(loop)
         finally:
             self._is_asked = False
 
@@ -103,6 +123,10 @@ class Nest:
         if loop not in self._open or os.getpid() != self._owner[0]:
             return
         self._open.remove(loop)
+        if self._is_dormant and not self._open:
+            self._forget()
+        if self._is_dormant or self._is_unprotected:
+            return
         is_last = not loop.outer and loop.site is not None and not loop.site.may_repeat
         if self._fast_forward is not None and loop in self._fast_forward.entered:
             # A ``break`` cannot be told from an error here, and an exception would be ignored. The snapshot stays.
@@ -189,16 +213,18 @@ class Nest:
         else:
             is_new = self._objects.add(options.objects) and is_early
             self._names_objects_inside |= is_new
-        if not is_new:
-            return
-        objects = self._objects
-        self._warm.protect(objects)
-        self.updates.expect(has_optimizer=bool(objects.optimizers))
+        if is_new and not self._is_dormant:
+            self._protect()
+
+    def _protect(self, state: State | None = None) -> None:
+        self._warm.protect(self._objects, state)
+        self.updates.expect(has_optimizer=bool(self._objects.optimizers))
         if self._fast_forward is None and not self._warm.is_rehearsing:
             self._start_afresh()
 
     def _new_objects(self, options: Options) -> ScriptObjects:
-        starting.count_as_script()
+        if not self._is_dormant or controller.awaits_front():  # it would change a framework's state
+            starting.count_as_script()
         # A variable that holds a marked iterable hides it from the search.
         iterables = {
             f"iterable of line {loop.cursor.line}": SimpleNamespace(of=loop.cursor.iterable)
@@ -210,6 +236,75 @@ class Nest:
     def _start_afresh(self) -> None:
         self._counted = self.updates.count
         self._step = self._training.resume(log.steps_of(self._objects.optimizers.values()))
+
+    # --- while it is dormant ---
+
+    def _wake_if_marked(self, loop: Loop) -> None:
+        """Begin to take snapshots if this loop is marked, or if the snapshot or the recording of this start says so."""
+        training = None
+        if loop.options.is_tentative:
+            if self._profiles:
+                return
+            if recorded := replay_if_rehearsing():
+                if recorded.loop != sites.locate().lines:
+                    return
+            elif (training := trainings.peek(partial(_is_at, sites.locate()))) is None:
+                return
+        self._is_dormant, self._is_unprotected, self.updates.on_step = False, True, None
+        if (
+            warm := controller.begin_loop("marked loops", loop.options.every, "", training)
+        ) is None:
+            return
+        self._warm, self._is_unprotected = warm, False
+        passes.watch()
+        if not warm.is_rehearsing:
+            self._fast_forward = _fast_forward_of(warm.training)
+        if self._profiles:
+            self._protect(self._early_state)
+
+    def _advance_dormant(self, loop: Loop) -> Any:
+        is_first = not self._profiles
+        try:
+            is_followed = not (loop.cursor.count and self.updates.count) and (
+                loop in self._open or self._arrive(loop)
+            )
+            if is_first and is_followed:
+                self._end_setup()
+        except (
+            Exception
+        ):  # the script has not asked for snapshots, so no trouble with them may fail it
+            is_followed = False
+        if not is_followed:
+            loop.is_plain = True
+            self._forget()
+            return loop.cursor.fetch()
+        assert loop.site is not None
+        return self._fetch(loop, self._profiles[loop.site.lines])
+
+    def _end_setup(self) -> None:
+        """Do what must precede the code at the top of the first epoch."""
+        updates = self.updates
+        link.recording.expect_loop()
+        passes.watch(lambda: not updates.count)
+        updates.on_step = self._yield_to_other_front
+        if controller.awaits_front():  # a framework's front notes the settings by itself
+            self._early_state = State(self._objects.inventory())
+            end_setup(self._early_state)
+
+    def _yield_to_other_front(self) -> None:
+        if tracking.begins_pass is None:  # it has taken over the loaders
+            self._forget()
+
+    def _forget(self) -> None:
+        """Leave the tentative loops to themselves, and let go of the script's objects."""
+        for loop in self._loops.values():
+            loop.is_plain |= loop.site is not None
+            loop.round_start = None
+        if self._early_state is not None:
+            self._early_state.close()
+        link.recording.expect_loop(is_expected=False)
+        self.is_dropped, self._early_state, self.updates.on_step = True, None, None
+        vars(self).pop("_objects", None)
 
     # --- while it trains ---
 
@@ -311,9 +406,8 @@ class Nest:
         return Position(saved, [cursor.place() for cursor in others])
 
     def _others(self, loops: list[Loop]) -> list[Loop]:
-        return [
-            loop for loop in self._loops.values() if loop not in loops and not loop.cursor.has_ended
-        ]
+        others = (loop for loop in self._loops.values() if loop not in loops)
+        return [loop for loop in others if not (loop.cursor.has_ended or loop.is_plain)]
 
     def _warn_of_unmarked_epochs(self, loops: list[Loop]) -> None:
         site = loops[-1].site
@@ -410,9 +504,17 @@ class Nest:
 
 def _fast_forward_of(training: Training) -> FastForward | None:
     """Select the snapshot to resume from, and return the fast-forward to it, if there is one."""
-    training.may_change_ranks = True
-    training.recover()
+    if training.label is None:  # or ``peek`` has selected it
+        training.recover()
     return FastForward(training, training.position()) if training.label else None
+
+
+def _is_at(site: Site, position: object) -> bool:
+    """Return whether a snapshot was taken in marked loops, of which the outermost is at ``site``."""
+    if not isinstance(position, Position):
+        return False
+    # If a framework has given way to the snapshot, nothing else would say that it does not fit.
+    return edit.is_same_site(position.loops[0].lines, site.lines) or not controller.awaits_front()
 
 
 def _fail_unless_failed() -> None:

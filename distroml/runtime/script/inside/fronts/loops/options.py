@@ -15,6 +15,8 @@ class Options(NamedTuple):
     function: Literal["epochs", "batches", "steps"]
     every: int | None = None
     objects: Mapping[str, Any] = MappingProxyType({})
+    is_tentative: bool = False
+    """Whether the loop counts as marked only if another marked loop begins inside it."""
 
     def check(self) -> None:
         """Raise ``DistroMLError`` if an argument is invalid."""

@@ -207,7 +207,6 @@ def _updates(objects: dict[str, Any]) -> set[int]:
 
 
 def _select_snapshot(training: Training, entry: Entry) -> None:
-    training.may_change_ranks = True
     training.recover(entry.numbers.start, entry.numbers.stop)
     if training.label is not None:
         saved, reason = training.position(), ANOTHER_LOOP

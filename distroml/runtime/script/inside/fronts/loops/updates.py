@@ -16,6 +16,7 @@ class Updates:
     """The number of optimizer steps in this process or, while the script has no optimizer, of its backward passes."""
 
     def __init__(self) -> None:
+        self.on_step: Callable[[], None] | None = None
         self.count, self._has_optimizer, self._is_wrapped = 0, False, False
         MEMORY.note("optimizer-step", STEERS)
         register_optimizer_step_post_hook(torch.compiler.disable(self._stepped))
@@ -30,6 +31,8 @@ class Updates:
     def _stepped(self, *_: object) -> None:
         self._has_optimizer = True
         self.count += 1
+        if self.on_step is not None:
+            self.on_step()
 
     def _backward(self, backward: Callable[..., None], /, *arguments: Any, **named: Any) -> None:
         backward(*arguments, **named)

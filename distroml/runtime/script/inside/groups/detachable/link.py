@@ -6,8 +6,9 @@ import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from datetime import timedelta
-from typing import Any
+from typing import Any, Final
 
+import torch
 import torch.distributed as c10d
 
 from distroml.runtime.script.inside import rehearsal
@@ -21,6 +22,9 @@ from distroml.runtime.script.inside.groups.hooks import Made, NewGroup
 from distroml.runtime.script.inside.groups.plain import PlainGroups
 from distroml.runtime.training import torch_compat
 from distroml.runtime.training.communication.backends.sockets import open_sockets, shut_down
+
+MAX_UNMARKED_UPDATES: Final = 8
+"""The number of optimizer steps before any marked loop after which the groups only pass calls on."""
 
 
 class Link:
@@ -41,6 +45,7 @@ class Link:
         """Hears the group and the summary of each real collective."""
         self.count = 0
         """The number of groups that the ranks have made, from which torch derives the name of the next."""
+        self._unmarked_updates = 0
         self._made: dict[DetachableGroup, NewGroup] = {}
         self._sockets: set[str] = set()
         self._plain_groups = PlainGroups()
@@ -146,6 +151,14 @@ class Link:
         self.obstacle = self.obstacle or reason
         if self.is_dry:
             rehearsal.refuse(self.obstacle)
+
+    def note_update(self) -> None:
+        """Count an optimizer step, and stop recording a script that trains without a marked loop."""
+        if not torch.compiler.is_compiling() and self.recording.is_setting_up and not self.obstacle:
+            self._unmarked_updates += 1
+            if self._unmarked_updates > MAX_UNMARKED_UPDATES:
+                self.give_up("it has trained before its first marked loop")
+                self.recording = RecordedCalls()
 
     def leave_to_parent(self) -> None:
         """Stop recording, and waiting for the worker, in the child of a fork."""

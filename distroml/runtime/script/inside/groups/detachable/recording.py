@@ -44,6 +44,7 @@ class RecordedCalls:
         """The index of the first call of the setup that has not been replayed."""
         self._used: dict[Signature, int] = {}
         self.is_setting_up = True
+        self._loop_at: int | None = None
         self.obstacle = ""
         """Why the setup could not be replayed."""
 
@@ -52,7 +53,17 @@ class RecordedCalls:
         """Whether a large result came only in the first steps. Some cache probably holds it, and no snapshot does."""
         return any(step < self._step - 1 for step in self._unrecorded.values())
 
+    def expect_loop(self, *, is_expected: bool = True) -> None:
+        """Note that the setup has ended here if ``begin_steps`` follows, or take that back."""
+        self._loop_at = len(self._setup) if is_expected and self.is_setting_up else None
+
     def begin_steps(self) -> None:
+        if (first := self._loop_at) is not None:
+            for entry in self._setup[first:]:
+                self._steps.setdefault(entry.signature, []).append(entry)
+                if entry.digests is not None:
+                    self._unrecorded[entry.signature] = 0
+            self._setup, self._loop_at = self._setup[:first], None
         self.is_setting_up, self._count, self._size_bytes = False, 0, 0
 
     def end_step(self) -> None:

@@ -63,6 +63,8 @@ _SECOND_LOOP: Final = (
 )
 _begun: list[Training | None] = []
 """The trainings of this process. Their connections stay until it exits."""
+_has_put_back = False
+"""Whether one of them has left a snapshot to the next."""
 
 
 def begin(
@@ -97,9 +99,24 @@ def begin(
     return training
 
 
-def has_begun() -> bool:
-    """Return whether this process has called ``begin``."""
-    return bool(_begun)
+def peek(is_own: Callable[[object], bool]) -> Training | None:
+    """Return a ``Training`` that has selected a snapshot, if this start has one whose position ``is_own`` on any rank.
+
+    Otherwise the next call of ``begin`` finds everything as it was. All ranks must call this.
+    """
+    is_restart = (
+        os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0"
+    )  # a standby process waits here
+    has_kept = is_restart and bool(os.environ.get(line.STATE_SOCKET))
+    may_have_one = line.FROM_MEMORY in os.environ or has_kept or _has_put_back
+    if _begun or line.AMONG_SURVIVORS in os.environ or not may_have_one:
+        return None
+    if (training := begin(None)) is not None:
+        training.recover()
+        if training.label is not None and training.agree(is_own(training.position()), any):
+            return training
+        training.put_back()
+    return None
 
 
 def report(why: str) -> None:
@@ -189,8 +206,6 @@ class Training:
         self.source = "memory"
         """Where the snapshot to resume from comes from, for messages."""
         self.is_from_store = False
-        self.may_change_ranks = False
-        """Whether the loop can continue from a kept state of another number of ranks."""
         self._may_refuse = self.keeps_state and line.LAUNCHER in os.environ
         """Whether the state outlives this run, and the user can confirm a change. A cluster's job has no such option."""
         place = self._keeping.terms.place if self._keeping and self._may_refuse else None
@@ -208,6 +223,15 @@ class Training:
     def is_branch(self) -> bool:
         """Whether the snapshot to resume from is a copy of another run's state, so that this run needs its own folders."""
         return self._review.is_branch
+
+    @property
+    def is_of_framework(self) -> bool:
+        """Whether a framework's front has taken the selected snapshot. A script's own loop has a class for its position."""
+        return type(self.position()) is tuple
+
+    @property
+    def is_closed(self) -> bool:
+        return self not in _begun
 
     @property
     def follows_failure(self) -> bool:
@@ -471,6 +495,17 @@ class Training:
         if self._keeping is not None:
             self._keeping.close()
 
+    def put_back(self) -> None:
+        """Close before any step, together with all ranks, and leave the selected snapshot to this start's next training."""
+        global _has_put_back
+        if self.label is not None:
+            _has_put_back, self.notes.attempts = True, self.notes.attempts - 1
+            self.write_notes()
+        self._review.close()
+        with suppress(CollectiveBroken):  # a rank that has passed it closes its links
+            self._peers.barrier()
+        self.close()
+
     def write_notes(self) -> None:
         notes.write(self._directory, self.rank_info.rank, self.notes)
 
@@ -535,7 +570,7 @@ class Training:
                 is_branch=state.name.run == terms.branched_run,
             )
         self._review.open(blobs, occasion)
-        if (edit := self._review.edit) and edit.changes_ranks and not self.may_change_ranks:
+        if (edit := self._review.edit) and edit.changes_ranks and self.is_of_framework:
             self._refuse_edit("a framework's place in its data depends on the number of ranks")
 
     @property

@@ -33,6 +33,12 @@ def intercept(begin: Callable[[Any], Iterator[Any] | None]) -> None:
         kinds += kind.__subclasses__()
 
 
+def stop_intercepting() -> None:
+    """Leave ``iter(loader)`` to the trackers that a front attaches by itself."""
+    global begins_pass
+    begins_pass = None
+
+
 def why_not_trackable(loader: object) -> str | None:
     """Return why a replacement process could not resume an epoch of this loader, or None if it can."""
     inner = unwrapped(loader)

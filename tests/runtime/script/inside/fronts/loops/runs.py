@@ -42,7 +42,9 @@ class Outcome(NamedTuple):
         return next(index for index, text in enumerate(texts) if text.startswith("update"))
 
 
-def run(launch, tmp_path, shape, kills="", *, by=OURS, warm=False, ranks=2, code=0, **variables):
+def run(
+    launch, tmp_path, shape, kills="", *, by=OURS, warm=False, ranks=2, code=0, more="", **variables
+):
     """With ``warm``, each kill waits until the standby processes have rehearsed, or have given that up."""
     notes = tmp_path / f"notes of {by}"
     environment = {"NOTES": str(notes), "KILLS": kills, "DISTROML_SNAPSHOT_EVERY": "1", **variables}
@@ -52,7 +54,9 @@ def run(launch, tmp_path, shape, kills="", *, by=OURS, warm=False, ranks=2, code
             f"--max-restarts {len(kills.split()) or 1}",
             "0",
         )
-    one = launch(f"--nproc-per-node {ranks} {options} {SHAPES} {shape}", "", by=by, env=environment)
+    one = launch(
+        f"--nproc-per-node {ranks} {options} {more} {SHAPES} {shape}", "", by=by, env=environment
+    )
     excuses = [_allow_kill(one, notes, start) for start in range(len(kills.split()) * warm)]
     one.exits(code)
     rows = (line.split(" ", 2) for line in notes.read_text().splitlines())
@@ -80,10 +84,10 @@ def has_rehearsed(one):
     return all(standby.get("is_warm") or standby.get("why_no_rehearsal") for standby in standbys)
 
 
-def compare(launch, tmp_path, shape, kills, *, warm=False, restarts=None, **variables):
+def compare(launch, tmp_path, shape, kills, *, warm=False, restarts=None, more="", **variables):
     """Return the outcome of a run with these kills, after checking that it ends as under torchrun."""
     expected = run(launch, tmp_path, shape, by=TORCHRUN, **variables)
-    outcome = run(launch, tmp_path, shape, kills, warm=warm, **variables)
+    outcome = run(launch, tmp_path, shape, kills, warm=warm, more=more, **variables)
     assert len(expected.results) == variables.get("ranks", 2)
     assert outcome.restarts == (restarts or len(kills.split())), outcome.said
     assert outcome.results == expected.results, outcome.said

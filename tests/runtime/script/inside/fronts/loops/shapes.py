@@ -194,6 +194,39 @@ def prefetcher():
     return trainer
 
 
+def under_another_name():
+    """No line has the text of a call of DistroML's functions, and an epoch begins its loader before the inner loop."""
+    import distroml as dml
+
+    trainer = Trainer()
+    for epoch in dml.epochs(EPOCHS):
+        trainer.sampler.set_epoch(epoch)
+        dist.broadcast_object_list(shared := [f"epoch {epoch} of rank {dist.get_rank()}"])
+        trainer.results += shared
+        numbered = enumerate(trainer.loader)
+        for _, batch in dml.batches(numbered):
+            trainer.train(batch)
+    return trainer
+
+
+def only_numbers():
+    """Its epochs are a plain range, although this file has the text "distroml.batches("."""
+    trainer = Trainer()
+    for epoch in distroml.epochs(EPOCHS):
+        trainer.sampler.set_epoch(epoch)
+        for batch in trainer.loader:
+            trainer.train(batch)
+    return trainer
+
+
+def steps_within_numbers():
+    trainer = Trainer()
+    for _ in distroml.epochs(1):
+        for _, batch in distroml.steps(BATCHES * EPOCHS, batches=trainer.loader):
+            trainer.train(batch)
+    return trainer
+
+
 def resumes_by_itself():
     """Has a save of its own that lacks the optimizer, and is newer than the snapshot when an evaluation is killed."""
     trainer, start = Trainer(num_workers=1), 0
@@ -413,7 +446,7 @@ def with_accelerate():
     trainer.model, trainer.optimizer, loader = accelerator.prepare(
         trainer.model, trainer.optimizer, DataLoader(trainer.loader.dataset, SIZE, shuffle=True)
     )
-    for _ in distroml.epochs(range(EPOCHS)):
+    for _ in distroml.epochs(EPOCHS):
         for batch in distroml.batches(loader):
             with accelerator.accumulate(trainer.model):
                 accelerator.backward(trainer.loss(batch))

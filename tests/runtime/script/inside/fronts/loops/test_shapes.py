@@ -64,3 +64,24 @@ def test_what_is_not_protected_is_named_and_ends_right(launch, tmp_path, shape):
     said = compare(launch, tmp_path, shape, "step:9").said
     assert UNPROTECTED[shape] in said
     assert shape not in ("counted_outside", "uneven") or "snapshots protect" not in said
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("shape", "repeated"),
+    [("under_another_name", 0), ("steps_within_numbers", 0), ("only_numbers", 8)],
+)
+def test_what_runs_inside_decides_whether_numbers_are_marked(launch, tmp_path, shape, repeated):
+    outcome = compare(launch, tmp_path, shape, "step:8")
+    assert len(outcome.updates) - len(set(outcome.updates)) == repeated, outcome.said
+    assert ("comes from memory" in outcome.said) == (not repeated)
+    assert "differs" not in outcome.said
+
+
+@pytest.mark.slow
+@pytest.mark.frameworks
+def test_accelerate_in_place_gives_way_to_a_marked_loop_and_to_its_snapshot(launch, tmp_path):
+    options = f"--in-place --state-dir {tmp_path / 'state'}"
+    outcome = compare(launch, tmp_path, "with_accelerate", "step:4", more=options)
+    assert outcome.updates == sorted(set(outcome.updates)), outcome.said
+    assert "differs" not in outcome.said

@@ -6,7 +6,7 @@ import os
 import re
 import shutil
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pkgutil import resolve_name
 from typing import Any
 from weakref import WeakSet
@@ -50,6 +50,8 @@ class _Support:
         """The reason why this Accelerate release is unsupported, if any. It affects custom loops, not Trainer."""
         self._accelerators: WeakSet[Any] = WeakSet()
         self._has_loop = False
+        self._lack = "its loop on Accelerate lacks the line 'for epoch in distroml.epochs(n):'"
+        """Why there is no loop to follow. That matters only once the script trains without a marked one."""
 
     def construct(
         self, init: Callable[..., None], accelerator: Any, /, *arguments: Any, **named: Any
@@ -61,37 +63,36 @@ class _Support:
         init(accelerator, *arguments, **named)
         self._accelerators.add(accelerator)
 
-    def follow(self, numbers: range, frame: Any) -> Any:
+    def follow(self, numbers: range, items: Iterable[int], frame: Any) -> Iterable[int]:
         """Return a recoverable loop over the epochs ``numbers``, for the script code running in ``frame``.
 
-        If the script or its Accelerate release is unsupported, disable recovery in place and return ``numbers``.
+        If the script or its Accelerate release is unsupported, return ``items``, which yields the same numbers.
         """
         if self.unfit:
             controller.fall_back(self.unfit)
-            return numbers
-        with guarded(_ACCELERATOR):
-            numbers = self._follow(numbers, frame)
-        return numbers  # noqa: RET504 (the guard may swallow an error)
+        elif not controller.rehearses_marked_loop():
+            with guarded(_ACCELERATOR):
+                items = self._follow(numbers, items, frame)
+        return items
 
-    def _follow(self, numbers: range, frame: Any) -> Any:
+    def _follow(self, numbers: range, items: Iterable[int], frame: Any) -> Iterable[int]:
         prepared = [accelerator for accelerator in self._accelerators if accelerator._models]
         if self._has_loop:
             controller.fall_back("it calls distroml.epochs a second time")
         elif len(prepared) != 1:
-            controller.fall_back(
-                f"distroml.epochs needs one Accelerator that has prepared a model, and found {len(prepared)}"
-            )
+            self._lack = f"distroml.epochs needs one Accelerator that has prepared a model, and found {len(prepared)}"
         elif not prepared[0]._optimizers:
-            controller.fall_back("its optimizer was not given to accelerator.prepare")
-        self._has_loop = True
-        controller.observe_framework("Accelerate")
-        return Loop(prepared[0], numbers, frame) if controller.is_active() else numbers
+            self._lack = "its optimizer was not given to accelerator.prepare"
+        else:
+            self._has_loop = True
+            controller.observe_framework("Accelerate", may_be_marked=True)
+            if controller.is_active():
+                return Loop(prepared[0], numbers, items, frame)
+        return items
 
     def backward(self, call: Call) -> None:
         if not self._has_loop and controller.is_active() and not _is_within_trainer():
-            controller.fall_back(
-                "its loop on Accelerate lacks the line 'for epoch in distroml.epochs(n):'"
-            )
+            controller.fall_back(self._lack)
         call()
 
     def log(self, call: Call) -> None:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from types import FrameType
 
-follow: Callable[[range, FrameType], Iterable[int]] | None = None
-"""A function that takes the epoch range and the caller's frame, and returns the iterable for the script to loop over.
+follow: Callable[[range, Iterable[int], FrameType], Iterable[int]] | None = None
+"""A function that takes the epoch range, an iterable over it and the caller's frame, and returns what the script loops over.
 
 It is None until a script with recovery in place imports Accelerate.
 """

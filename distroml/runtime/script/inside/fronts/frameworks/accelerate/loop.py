@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
 from types import FrameType
 from typing import Any, NamedTuple
@@ -24,6 +24,7 @@ from distroml.runtime.script.inside.injected.hooks.table import IN_PLACE
 from distroml.runtime.script.inside.probing import Need
 from distroml.runtime.script.inside.state import counting
 from distroml.runtime.script.inside.state.capture.optimizers import innermost
+from distroml.runtime.script.inside.state.loaders import tracking
 from distroml.runtime.script.inside.state.loaders.batches import Batches
 from distroml.runtime.script.inside.state.loaders.persistent import PersistentLoaders
 from distroml.runtime.script.inside.state.loaders.prepared import PreparedEpoch, why_not_resumable
@@ -43,9 +44,16 @@ class Position(NamedTuple):
 
 
 class Loop:
-    """The iterable that ``distroml.epochs`` returns when the script recovers in place."""
+    """The iterable that ``distroml.epochs`` returns when the script recovers in place.
 
-    def __init__(self, accelerator: Any, numbers: range, frame: FrameType) -> None:
+    Args:
+        items: yields the ``numbers``, and lets ``distroml.batches`` take the loop over.
+    """
+
+    def __init__(
+        self, accelerator: Any, numbers: range, items: Iterable[int], frame: FrameType
+    ) -> None:
+        self._items = items
         self._accelerator, self._numbers, self._frame = accelerator, numbers, frame
         self._epoch = self._step = 0
         self._has_begun = self._awaits_loader = False
@@ -69,7 +77,7 @@ class Loop:
         return len(self._numbers)
 
     def __iter__(self) -> Iterator[int]:
-        numbers = self._numbers
+        numbers = self._items
         if self._has_begun:
             controller.fall_back("it iterates distroml.epochs a second time")
         elif (
@@ -82,7 +90,7 @@ class Loop:
             )
         self._has_begun = True
         if point := controller.steer():
-            numbers = range(point.position.epoch, numbers.stop)
+            numbers = range(point.position.epoch, self._numbers.stop)
             self._fast_forwarding.enter_context(counting.enumerate_counts_skipped())
             self._fast_forwarding.enter_context(
                 held_back(*((type(self._accelerator), name) for name in _SAVES))
@@ -120,6 +128,7 @@ class Loop:
         if reason := self._why_not_followed(loader):
             controller.fall_back(reason)
             return batches
+        tracking.stop_intercepting()
         self._pass = epoch = PreparedEpoch(loader, batches)
         self._batches = epoch.batches
         return self._train(

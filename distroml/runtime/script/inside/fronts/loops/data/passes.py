@@ -9,8 +9,6 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from distroml.runtime.script.inside.groups.detachable.link import link
-from distroml.runtime.script.inside.injected import line
-from distroml.runtime.script.inside.restore.rollback import training
 from distroml.runtime.script.inside.state.capture import pickling
 from distroml.runtime.script.inside.state.loaders import tracking
 from distroml.runtime.script.inside.state.loaders.batches import Batches, Proxy
@@ -55,24 +53,23 @@ class Pass(Proxy):
 
 
 _trackers: dict[int, Batches] = {}
-
-
-def watch() -> None:
-    """Track the passes that this thread begins from now on."""
-    _watch_while(lambda: True)
+_expects_batches = False
 
 
 def watch_early() -> None:
-    """Track passes before any marked loop has begun, unless another way of recovery is at work."""
-    if line.IN_PLACE not in os.environ and tracking.begins_pass is None:
-        _watch_while(lambda: not training.has_begun())
+    """Track passes before any marked loop has begun, since the script is about to use ``distroml.batches``."""
+    global _expects_batches
+    _expects_batches = True
+    if tracking.begins_pass is None:
+        watch()
 
 
-def _watch_while(is_wanted: Callable[[], bool]) -> None:
+def watch(is_needed: Callable[[], bool] = lambda: True) -> None:
+    """Track the passes that this thread begins, until a front that tracks its own loaders stops that."""
     owner = os.getpid(), threading.get_ident()
 
     def begin(loader: Any) -> Pass | None:
-        if (os.getpid(), threading.get_ident()) != owner or not is_wanted():
+        if (os.getpid(), threading.get_ident()) != owner or not (_expects_batches or is_needed()):
             return None
         if tracking.why_not_trackable(loader):
             return None

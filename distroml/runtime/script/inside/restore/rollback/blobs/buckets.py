@@ -40,7 +40,7 @@ class Buckets:
 
     def state_dict(self) -> tuple[list[int], bool]:
         if self._order:
-            self._stop_watching()
+            self.stop_watching()
         return list(self._order), self._wrapper.require_forward_param_sync
 
     def load_state_dict(self, state: tuple[list[int], bool]) -> None:
@@ -52,7 +52,7 @@ class Buckets:
     def settle(self, order: list[int]) -> None:
         """Give the wrapper its final buckets while its group is detached. ``order`` serves if it has made no step."""
         self._replay([] if self._order else order)
-        self._stop_watching()
+        self.stop_watching()
         if self._order or self._wrapper.static_graph:  # that regroups before its third step
             torch_compat.rebuild_buckets(self._wrapper.reducer)
         self._is_settled = True
@@ -62,7 +62,7 @@ class Buckets:
             reducer = self._wrapper.reducer
             # The script may have made a backward pass on its way, whose order DDP would add to the replayed one.
             torch_compat.rebuild_buckets(reducer)
-            self._stop_watching()
+            self.stop_watching()
             self._order = dict.fromkeys(order)
             with torch.enable_grad():
                 # Autograd begins with what was computed last.
@@ -75,6 +75,6 @@ class Buckets:
     def _note(self, index: int, parameter: torch.Tensor) -> None:
         self._order[index] = None
 
-    def _stop_watching(self) -> None:
+    def stop_watching(self) -> None:
         while self._hooks:
             self._hooks.pop().remove()

@@ -144,6 +144,11 @@ class State:
         """Return the order in which each DDP wrapper has got its gradients."""
         return [buckets.state_dict()[0] for buckets in self._buckets]
 
+    def close(self) -> None:
+        """Remove the hooks of a state of which no snapshot will be taken."""
+        for buckets in self._buckets:
+            buckets.stop_watching()
+
     def settle_buckets(self, orders: list[list[int]]) -> None:
         """Make the DDP wrappers regroup their buckets now, as those of the other ranks have long done."""
         for buckets, order in zip(self._buckets, orders, strict=True):

@@ -1,4 +1,4 @@
-"""Hooks that make ``torch.distributed`` create detachable groups, for a script that has a loop of DistroML's."""
+"""Hooks that make ``torch.distributed`` create detachable groups, for a script that may come to a marked loop."""
 
 from __future__ import annotations
 
@@ -6,15 +6,18 @@ import functools
 import inspect
 import multiprocessing
 import os
+import sys
 from collections.abc import Callable
-from typing import Any
+from types import FunctionType
+from typing import Any, Final
 
 import torch
 import torch.distributed as c10d
 from torch.distributed import distributed_c10d
 from torch.nn.parallel import DistributedDataParallel
+from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from distroml.runtime.script.inside import mentions, rehearsal
+from distroml.runtime.script.inside import rehearsal
 from distroml.runtime.script.inside.groups import hooks as group_hooks
 from distroml.runtime.script.inside.groups.detachable.group import DetachableGroup
 from distroml.runtime.script.inside.groups.detachable.link import link
@@ -23,9 +26,14 @@ from distroml.runtime.script.inside.groups.worker_link import place_in_environme
 from distroml.runtime.script.inside.injected import line
 from distroml.runtime.script.inside.injected.hooks.features import STEERS
 from distroml.runtime.script.inside.injected.hooks.table import REHEARSAL
+from distroml.runtime.script.inside.options import has_elastic
 from distroml.runtime.script.inside.restore.rollback.warm import recorded
+from distroml.runtime.script.inside.state.variables.frames import script_frames, values_in
 from distroml.runtime.training import torch_compat
+from distroml.runtime.training.state.values.variables.user_code import globals_of, is_user_code
 from distroml.runtime.training.torch_compat import Part
+
+_MARKERS: Final = ("epochs", "batches", "steps")
 
 
 def init_process_group(init: Callable[..., None], /, *arguments: Any, **named: Any) -> None:
@@ -45,10 +53,26 @@ def init_process_group(init: Callable[..., None], /, *arguments: Any, **named: A
 
 def _is_wanted() -> bool:
     is_rank = not line.is_under_torchrun() and multiprocessing.parent_process() is None
-    if not is_rank or not mentions.calls("steps", "epochs", "batches"):
+    if not is_rank or has_elastic() or not _can_mark_a_loop():
         return False
     link.obstacle = link.obstacle or torch_compat.probe(Part.IN_PLACE)
     return not link.obstacle
+
+
+def _can_mark_a_loop() -> bool:
+    """Return whether the script's own modules or running functions hold ``distroml``, or a function that marks a loop."""
+    modules = [module for name, module in list(sys.modules.items()) if is_user_code(name)]
+    values = [value for module in modules for value in list(globals_of(module).values())]
+    for frame in script_frames():
+        values += values_in(frame, (*frame.f_code.co_varnames, *frame.f_code.co_cellvars))
+        values += list(frame.f_globals.values())
+    return any(value is sys.modules["distroml"] or _is_marker(value) for value in values)
+
+
+def _is_marker(value: object) -> bool:
+    if type(value) is not FunctionType or value.__name__ not in _MARKERS:
+        return False
+    return str(value.__module__).startswith("distroml.")
 
 
 @functools.cache
@@ -59,6 +83,8 @@ def _install() -> None:
     REHEARSAL.replace(c10d, name, torch_compat.never_compiled(getattr(c10d, name)))
     REHEARSAL.steer(DistributedDataParallel, "register_comm_hook", _register_comm_hook)
     REHEARSAL.steer(DistributedDataParallel, torch_compat.BUILTIN_HOOK, _register_builtin_hook)
+    register_optimizer_step_post_hook(lambda *_: link.note_update())
+    REHEARSAL.note("optimizer-step", STEERS)
     torch_compat.compile_as_group(DetachableGroup)
     REHEARSAL.note("ProcessGroupVariable.is_process_group", STEERS)
 

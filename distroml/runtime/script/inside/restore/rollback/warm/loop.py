@@ -46,15 +46,18 @@ _LEFT_EARLY: Final = "it has left a marked loop before its training; leave that 
 _LEFT: Final = "it has left its loop in a step whose results were stand-ins"
 
 
-def begin(every: int | None, obstacle: str = "") -> WarmLoop | None:
-    """Begin a loop as ``rollback.training.begin`` does. A process that rehearses connects only when it is released."""
+def begin(every: int | None, obstacle: str, training: Training | None) -> WarmLoop | None:
+    """Begin a loop as ``rollback.training.begin`` does, unless ``peek`` has given its ``training``.
+
+    A process that rehearses connects only when it is released.
+    """
     if recorded := replay_if_rehearsing():
         if obstacle or WarmLoop.current is not None:
             rehearsal.refuse(obstacle or "it has begun a second loop of training")
         return WarmLoop(None, every, recorded)
     if (earlier := WarmLoop.current) is not None:
         earlier.withdraw("it has begun a second loop of training")
-    if (training := trainings.begin(every, obstacle)) is None:
+    if (training := training or trainings.begin(every, obstacle)) is None:
         link.is_recording = False
         return None
     return WarmLoop(training, every, None)
@@ -123,9 +126,9 @@ class WarmLoop:
         if self._training is not None:
             self._training.set_interval(every)
 
-    def protect(self, objects: ScriptObjects) -> None:
-        """Set the objects that snapshots contain."""
-        self._objects, self._state = objects, State(objects.inventory())
+    def protect(self, objects: ScriptObjects, state: State | None = None) -> None:
+        """Set the objects that snapshots contain, with their ``state`` if that has been made already."""
+        self._objects, self._state = objects, state or State(objects.inventory())
         if self._training is None:
             self._check_setup(objects)
             end_setup(self._state)
