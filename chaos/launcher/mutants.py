@@ -89,7 +89,9 @@ MUTANTS = (
     Mutant(
         name="restarts-refused",
         breaks="a killed rank ends the run although --max-restarts allows a restart",
-        edit=returning("runtime.coordinator.lifecycle.scripts", "refused_restart", "'refused'"),
+        edit=returning(
+            "runtime.coordinator.lifecycle.restarts.refusals", "refusal_of", "Refusal.OWN_ERROR"
+        ),
         caught_by="finishes",
         schedule=replace(_KILL, max_restarts=1),
         needs_torchrun=True,

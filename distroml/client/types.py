@@ -985,6 +985,7 @@ class EndEvidence(TypedDict):
     disk: NotRequired[Disk | None]
     crash: NotRequired[str]
     last_words: NotRequired[list[str]]
+    is_at_exit: NotRequired[bool]
 
 
 NotFinite = list[Any]
@@ -1020,6 +1021,21 @@ class Clues(TypedDict):
     slow: NotRequired[SlowClues | None]
 
 
+CauseCode = Literal["device", "grows", "host_leaves", "host_lost", "host_silent", "in_place_failed", "killed", "left_early", "loader_killed", "network", "no_save_yet", "not_adopted", "not_waiting", "other", "own_error", "own_error_again", "setup_repeated", "standstill", "state_refused", "state_unusable", "store_outdated", "suspended", "timeout", "unresponsive", "warm_failed"]
+
+
+class Moment(TypedDict):
+    stalled_at: NotRequired[float | None]
+    still_s: NotRequired[float | None]
+    has_stepped: NotRequired[bool]
+    has_old_state: NotRequired[bool]
+    follows_save: NotRequired[bool]
+    is_at_end: NotRequired[bool]
+
+
+Refusal = Literal["hopeless", "mismatch", "no_progress", "own_error", "repeated", "script_ended", "used_up"]
+
+
 class Cause(TypedDict):
     kind: FailureKind
     rank: NotRequired[int | None]
@@ -1035,6 +1051,9 @@ class Cause(TypedDict):
     gpus: NotRequired[list[SuspectedGpu]]
     gpu_finding: NotRequired[str]
     clues: NotRequired[Clues | None]
+    code: NotRequired[CauseCode | None]
+    moment: NotRequired[Moment | None]
+    refusal: NotRequired[Refusal | None]
 
 
 Remedy = Literal["move", "none", "restart", "roll_back", "stop"]
@@ -1073,6 +1092,8 @@ class IncidentView(TypedDict):
     remedy: NotRequired[Remedy | None]
     ends_generation: NotRequired[bool]
     verdict: NotRequired[Verdict | None]
+    appended: NotRequired[list[str]]
+    may_have_skipped: NotRequired[bool]
 
 
 class IncidentList(TypedDict):

@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from distroml.cli.report.summary import is_failure
+from distroml.cli.report.summary import cause_code, is_failure
 from distroml.client.blocking import Client
 from distroml.common.host.process_tree import state_of
 from distroml.common.wakeups import until_calm_round_s
@@ -204,7 +204,8 @@ class Run:
         if state is not None:
             self._ranks.hold(number)
             if job and job["status"] == "FAILED" and (incident := self._last_failure()):
-                state.note_failure(incident["cause"].get("error") or "", incident["highest_step"])
+                error = incident["cause"].get("error") or ""
+                state.note_failure(cause_code(incident), error, incident["highest_step"])
             try:
                 state.before_signal(may_step=job is None and number != signal.SIGKILL)
             except Signalled:

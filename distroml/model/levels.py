@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from distroml.spec.frameworks.huggingface_section import Arguments
 
 FIRST: Final = 1
-NEWEST: Final = 18
+NEWEST: Final = 19
 """The highest level that this version knows. All that is added between two releases shares one level."""
 
 INTRODUCED: Final[dict[int, str]] = {
@@ -66,6 +66,8 @@ INTRODUCED: Final[dict[int, str]] = {
     "the saves of a script without steps count as progress, a script's state is stored before a planned change, "
     "the time before a script's first step is not counted as training, "
     "incidents keep the evidence for their verdicts, scripts get warnings, and scripts have spares",
+    19: "incidents keep the code of their cause, why no restart followed and what a restart appended to, "
+    "and lost time runs from the last step",
 }
 
 
@@ -183,6 +185,8 @@ class Feature:
     """An incident keeps the evidence from which its verdict is derived."""
     SCRIPT_SPARES: Final = 18
     """A script can have spares, and a planned move waits until they have rehearsed."""
+    CAUSE_CODES: Final = 19
+    """An incident keeps its cause's code and moment, and the time that it has lost runs from the last step."""
 
 
 COMMANDS: Final[dict[str, int]] = {
@@ -413,6 +417,13 @@ FIELDS: Final[dict[str, int]] = {
     "Stacks.holdup": 18,
     "Generation.leaving": 18,
     "VacateGeneration.leaving": 18,
+    "Cause.code": 19,
+    "Cause.moment": 19,
+    "Cause.refusal": 19,
+    "EndEvidence.is_at_exit": 19,
+    "FailGeneration.appended": 19,
+    "FinishRun.appended": 19,
+    "Incident.appended": 19,
 }
 """The level of each field, at any depth of a command or of the state, that is newer than the first level.
 

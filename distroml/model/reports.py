@@ -16,7 +16,9 @@ from msgspec import Struct
 
 from distroml.errors import CheckpointAway, CorruptCheckpoint, StoreError
 from distroml.model import FailureKind, PlatformUse, levels
+from distroml.model.jobs.evidence.causes import CauseCode
 from distroml.model.jobs.evidence.ends import EndEvidence
+from distroml.model.jobs.evidence.sentences import code_in
 from distroml.model.jobs.health import Anomaly
 from distroml.model.layout.script_facts import Risk, ScriptFact, SpareFact
 from distroml.model.nodes.gpus import GpuReadings
@@ -27,33 +29,6 @@ MISCONFIGURED_EXIT = 78
 """The exit code (``EX_CONFIG`` of sysexits.h) with which a script signals that a restart would fail too."""
 INSTALLED_OVER = "DistroML was replaced by another version; restart the node"
 """``NodeReport.broken`` of a node that awaits its restart. Leaders of all versions compare this text."""
-GIVEN_UP = "recovery in place is given up, and all ranks restart: "
-"""The prefix of the error with which a script exits when in-place recovery is abandoned. The reason follows it."""
-HOST_LEAVES = "its distroml-run has received a signal"
-"""The error of a script whose host is about to leave the run."""
-GROWS = "the run grows"
-"""The beginning of the error of an incident that only restarts a script on more hosts."""
-NO_SAVE_YET = "it was told to resume but has no save yet, so it starts again without --on-restart"
-"""The error of a script that failed on a missing save after it got the ``on_restart`` arguments."""
-REFUSES = "it does not continue from its kept state"
-"""The error of a script that has been changed since its state was kept, or cannot use that. No restart follows it."""
-STARTS_AGAIN = (
-    "the script's setup runs once more, to tell your changes from values that differ in every start"
-)
-"""The error of a script that has ended at its loop, before it has loaded its kept state. It counts as no failure."""
-GIVES_WAY = "The next start uses an older state or the script's own save."
-"""The end of the error of a script that could not use its snapshot."""
-STEPS_ASIDE = "its warm process cannot continue, and leaves its place to a new one: "
-"""The prefix of the error of a warm process that has failed before its first checked step. The reason follows it."""
-AGAIN = "again after a resume from a snapshot: "
-"""The beginning of an error that the script had before, if the next start goes further back."""
-STORE_OUTDATED = "its torch is too new for DistroML's store, so rank 0 hosts one after a restart"
-"""The error of a script that has sent a query which its worker's store does not know."""
-LEFT_EARLY = (
-    "exited with code 0 while other ranks still needed it. All ranks must take part in init_process_group and in "
-    "every collective: look for an exit or return that only some of them reach"
-)
-"""The error of a script whose peers failed because it had ended."""
 CRASHES = frozenset({signal.SIGSEGV, signal.SIGABRT, signal.SIGBUS, signal.SIGILL, signal.SIGFPE})
 """The signals that a process brings upon itself."""
 KILLS = frozenset({signal.SIGKILL, signal.SIGTERM, signal.SIGHUP})
@@ -212,6 +187,15 @@ class ProgramEnd(Struct, frozen=True, gc=False, kw_only=True):
     """The script's last line of output, if it exited with a code of its own."""
     ending: EndEvidence | None = None
     """Further evidence, or None from an older node."""
+    code: CauseCode | None = None
+    """Why DistroML itself has ended the script, if it has. An older node says so only in ``error``."""
+    stepped_at: float | None = None
+    """When the script completed its last step, if it has told."""
+
+    @property
+    def given_code(self) -> CauseCode | None:
+        """``code``, also from an older node."""
+        return self.code or code_in(self.error)
 
 
 class Standby(Struct, frozen=True, gc=False, kw_only=True):
@@ -510,3 +494,11 @@ def killed_loader_worker(error: str) -> tuple[int, signal.Signals] | None:
             if signal.strsignal(number) == match[2].strip():
                 return int(match[1]), number
     return None
+
+
+def has_lost_child(end: ProgramEnd) -> bool:
+    """Return whether a script has failed because its DataLoader worker was killed, or another child for memory."""
+    ending = end.ending or EndEvidence()
+    texts = (end.error, end.traceback, ending.raised.traceback if ending.raised else "")
+    loader = killed_loader_worker("\n".join(texts))
+    return loader[1] in KILLS if loader else ending.kill is not None

@@ -379,7 +379,8 @@ class Composition:
             may_decide=lambda: self.registration.done and not self.agreement.doubt,
             is_deleting=lambda directory: self.collector.is_deleting(directory),
             clock=clock,
-            propose=self.inspection.adding_stacks(self.proposer.propose),
+            propose=self.proposer.propose,
+            review=self.inspection.with_stacks,
             stores=stores,
             settings=CoordinatorSettings(
                 detector=detector_settings(settings),

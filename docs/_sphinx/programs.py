@@ -1,4 +1,4 @@
-"""The references of commands, job fields, hooks and node settings, from their sources."""
+"""The references of commands, job fields, hooks, causes and node settings, from their sources."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from cyclopts import App, Argument
 from distroml.cli.commands.specdoc import _fields, _options
 from distroml.cli.main import app
 from distroml.launcher.help_text import HELP
+from distroml.model.jobs.evidence.causes import CAUSES, REFUSALS
 from distroml.node.config.settings import build_parser
 from distroml.runtime.script.inside.injected.hooks.table import FEATURES
 from docs._sphinx.markdown import code, docstring, escaped, table
@@ -43,6 +44,23 @@ def hooks() -> Iterator[str]:
         yield feature.purpose + (needs and f" It needs {needs}.")
         rows = ((role, ", ".join(map(code, targets))) for role, targets in feature.targets.items())
         yield table(("role", "targets"), [row for row in rows if row[1]])
+
+
+def causes() -> Iterator[str]:
+    """Yield the tables of the causes of failures and of the grounds for not restarting."""
+    yield "## Causes"
+    yield table(
+        ("code", "what has happened", "restart by default", "advice"),
+        (
+            (code(name), escaped(cause.reason), cause.prospect.value, escaped(cause.advice))
+            for name, cause in CAUSES.items()
+        ),
+    )
+    yield "## Why no restart follows"
+    yield table(
+        ("refusal", "reason"),
+        ((code(name), escaped(why.reason.format(limit="N"))) for name, why in REFUSALS.items()),
+    )
 
 
 def launcher() -> Iterator[str]:

@@ -12,10 +12,11 @@ from sphinx.application import Sphinx
 from sphinx.util.typing import ExtensionMetadata
 
 from docs._sphinx.endpoints import endpoints
-from docs._sphinx.programs import commands, hooks, job_fields, launcher, node_settings
+from docs._sphinx.programs import causes, commands, hooks, job_fields, launcher, node_settings
 from docs._sphinx.python import python
 
 REFERENCES: dict[str, Callable[[], Iterator[str]]] = {
+    "causes": causes,
     "commands": commands,
     "endpoints": endpoints,
     "hooks": hooks,

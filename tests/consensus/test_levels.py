@@ -220,12 +220,12 @@ def _struct(name: str) -> Any:
     from distroml.model.datasets import dataset, task_jobs
     from distroml.model.jobs import health, leftovers, saved
     from distroml.model.jobs.accounting import timesheets
-    from distroml.model.jobs.evidence import stacks
+    from distroml.model.jobs.evidence import ends, stacks
     from distroml.model.nodes import host_failures, pools
     from distroml.spec.frameworks import huggingface_section as section
 
     places = (c, model, spec, dataset, task_jobs, timesheets, host_failures, health, msgspec)
-    places += (leftovers, saved, pools, pool_commands, section, stacks)
+    places += (leftovers, saved, pools, pool_commands, section, stacks, ends)
     return (
         ClusterState
         if name == "ClusterState"

@@ -9,6 +9,7 @@ from distroml.cli.report.exposure import Exposure
 from distroml.cli.report.standby import Rehearsals
 from distroml.cli.report.summary import (
     after_step,
+    cause_code,
     final_failure,
     is_failure,
     price,
@@ -16,8 +17,8 @@ from distroml.cli.report.summary import (
     why_final,
 )
 from distroml.cli.report.verdicts import INDENT, verdict_lines, verdict_of, wrapped
+from distroml.model.jobs.evidence.causes import CauseCode
 from distroml.model.nodes.names import in_users_words
-from distroml.model.reports import STARTS_AGAIN
 
 if TYPE_CHECKING:
     from distroml.client.types import IncidentView, JobView, TimelineView
@@ -106,8 +107,8 @@ class Story:
         )
         if final is not None:
             lines += verdict_lines(verdict_of(final), "cause: ", columns=self._columns)
-            if why := why_final(job):
-                lines += wrapped(f"{INDENT}No restart follows: {why}.", self._columns)
+            if why := why_final(job, final):
+                lines += wrapped(f"{INDENT}No restart follows: {why}", self._columns)
         elif has_failed:
             reason = in_users_words(job["reason"], self._launcher_host)
             lines += wrapped(f"cause: {reason}", self._columns)
@@ -148,7 +149,7 @@ def pointer_to(command: str, columns: int) -> Message:
 
 def _is_trial(incident: IncidentView) -> bool:
     """Return whether an incident is only the second run of a script's setup, which is no failure and repeats no step."""
-    return STARTS_AGAIN in incident["reason"]
+    return cause_code(incident) == CauseCode.SETUP_REPEATED
 
 
 def _outline(job: JobView) -> tuple[object, ...]:

@@ -2,23 +2,22 @@
 
 from __future__ import annotations
 
-import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING, Final
 
 from distroml.cli.report.verdicts import COLUMNS, INDENT, verdict_of, wrapped
-from distroml.common.text.quantities import counted, duration
+from distroml.common.text.quantities import counted, duration, first_of
+from distroml.model.jobs.evidence.causes import REFUSALS, Refusal
+from distroml.model.jobs.evidence.sentences import code_in, refusal_in
 
 if TYPE_CHECKING:
     from distroml.client.types import IncidentView, JobView, TimelineView
 
 MAX_ENTRIES: Final = 6
 """The number of incidents that a summary lists: the first, which may explain the others, and the last ones."""
-_USED_UP: Final = re.compile(r"\(after \d+ of (\d+) restarts\)$")
-_GAVE_UP: Final = re.compile(
-    r"^gave up after \d+ restarts? without progress|(?<=; )[^;]*no retry can help$"
-)
+MAX_NAMED: Final = 3
+"""The number of files or steps that a remark names."""
 
 
 def summary_lines(
@@ -43,7 +42,35 @@ def summary_lines(
         entries[1 : 1 + hidden] = [f"({hidden + dropped:,} more)"]
     head = f"{subject} {outcome or _outcome(job)}{_totals(job, incidents, timeline)}"
     listed = (line for entry in entries for line in wrapped(f"- {entry}", columns - len(INDENT)))
-    return [*wrapped(head, columns), *(INDENT + line for line in listed)]
+    remarks = (line for text in _side_effects(incidents) for line in wrapped(text, columns))
+    return [*wrapped(head, columns), *(INDENT + line for line in listed), *remarks]
+
+
+def _side_effects(incidents: Sequence[IncidentView]) -> Iterator[str]:
+    """Yield a warning about outputs that restarts have added to, and one about code that they may have left out."""
+    repeating = (
+        incident
+        for incident in incidents
+        if incident["steps_lost"] != 0 or not incident["highest_step"]
+    )
+    if paths := sorted({path for incident in repeating for path in incident.get("appended", ())}):
+        names = first_of([path.rpartition("/")[2] for path in paths], MAX_NAMED)
+        yield f"warning: after a restart, the script appended to {names} again, so some entries may be there twice"
+    if steps := [
+        f"{incident['highest_step']:,}"
+        for incident in incidents
+        if incident.get("may_have_skipped")
+    ]:
+        yield (
+            f"warning: the script failed after its save of step{'s'[: len(steps) > 1]} {first_of(steps, MAX_NAMED)}, and "
+            "resumed from there, so it may have skipped what follows that save, such as a validation"
+        )
+
+
+def cause_code(incident: IncidentView) -> str | None:
+    """Return the code of an incident's cause. That of an older node has one only if DistroML has ended its script."""
+    cause = incident["cause"]
+    return cause.get("code") or code_in(cause.get("error") or "")
 
 
 def final_failure(job: JobView, incidents: Sequence[IncidentView]) -> IncidentView | None:
@@ -52,14 +79,21 @@ def final_failure(job: JobView, incidents: Sequence[IncidentView]) -> IncidentVi
     if job["status"] != "FAILED" or not failures or failures[-1]["next_generation"] is not None:
         return None
     last = failures[-1]
-    return last if last["reason"] in job["reason"] or job["reason"] in last["reason"] else None
+    is_same = last["reason"] in job["reason"] or job["reason"] in last["reason"]
+    return last if is_same or last["cause"].get("refusal") else None
 
 
-def why_final(job: JobView) -> str:
-    """Return why a failed job was not restarted again, if its reason says so."""
-    if used_up := _USED_UP.search(job["reason"]):
-        return f"--max-restarts is {used_up[1]}"
-    return match[0] if (match := _GAVE_UP.search(job["reason"])) else ""
+def why_final(job: JobView, final: IncidentView) -> str:
+    """Return sentences on why a job was not restarted after its ``final`` failure, unless the verdict says it all."""
+    refusal: str | None = final["cause"].get("refusal")
+    if refusal is not None:
+        limit = str(job["spec"].get("max_restarts"))
+    else:
+        refusal, limit = refusal_in(job["reason"]) or (None, "")
+    if refusal is None or refusal not in REFUSALS or refusal == Refusal.OWN_ERROR:
+        return ""
+    grounds = REFUSALS[Refusal(refusal)]
+    return f"{grounds.reason.format(limit=limit)}. {grounds.advice}".strip()
 
 
 def is_failure(incident: IncidentView) -> bool:

@@ -107,7 +107,7 @@ def counted(state: ClusterState, job: Job) -> tuple[ClusterState, Job]:
         added += elapsed(before, job.changed_at)
         sheet = replace(sheet, since=job.changed_at)
     if job.failures > before.failures:
-        added += _failure(job, trained_s=added.seconds.get(TimePart.TRAINING, 0.0))
+        added += _failure(job, state.level, trained_s=added.seconds.get(TimePart.TRAINING, 0.0))
         sheet = replace(sheet, setback=_setback(job, sheet.setback))
         state = with_node_failure(state, job.incidents[-1].cause)
     elif sheet.setback is not None and _has_resumed(job):
@@ -139,10 +139,13 @@ def _follows_failure(job: Job) -> bool:
     return bool(job.incidents) and job.incidents[-1].next_generation == job.generation_number
 
 
-def _failure(job: Job, trained_s: float) -> Totals:
-    """Return the loss for the latest failure: the training time from first symptom to detection."""
+def _failure(job: Job, level: int, trained_s: float) -> Totals:
+    """Return the loss for the latest failure: the training time from the last step, or else the first symptom, to now."""
     incident = job.incidents[-1]
-    detection_s = min(trained_s, max(0.0, incident.decided_at - incident.observed_at))
+    since, moment = incident.observed_at, incident.cause.moment
+    if level >= Feature.CAUSE_CODES and moment is not None and moment.stalled_at is not None:
+        since = min(since, moment.stalled_at)
+    detection_s = min(trained_s, max(0.0, incident.decided_at - since))
     return Totals(losses={incident.cause.kind: Loss(failures=1, seconds=detection_s)})
 
 

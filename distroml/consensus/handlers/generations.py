@@ -358,7 +358,7 @@ def _fail_generation(state: ClusterState, context: Context, command: c.FailGener
         first_strike=(job.first_strike if strikes else "") or (command.reason if is_strike else ""),
         highest_step=max(job.highest_step, command.highest_step),
         backoff_s=command.backoff_s,
-        incidents=_with_incident(job, context, command, command.reason, attempt),
+        incidents=_with_incident(_with_appended(state, job, command), context, command, attempt),
         ruled_out=command.ruled_out if state.level >= Feature.HOST_FAILURES else (),
     )
     change = with_suspects(change, context, job.job_id, command.cause.gpus)
@@ -399,7 +399,7 @@ def _finish_run(state: ClusterState, context: Context, command: c.FinishRun) -> 
         stopped=state.level >= Feature.STOPPED_JOBS and command.status is S.CANCELLED,
         result=result,
         folder=folder_at_the_end(job, command.status),
-        incidents=_with_incident(job, context, command, command.reason),
+        incidents=_with_incident(_with_appended(state, job, command), context, command),
     )
     if command.status is S.COMPLETED:
         return after_completion(change, context, job)
@@ -418,15 +418,31 @@ def _limit_run(state: ClusterState, context: Context, command: c.LimitRun) -> Ch
     return with_reason(state, job, context, command.reason, limited=True)
 
 
+def _with_appended(state: ClusterState, job: Job, command: c.Failure) -> Job:
+    """Record what a generation has appended to in the incident that has led to it."""
+    if not command.appended or state.level < Feature.CAUSE_CODES:
+        return job
+    incidents = (
+        replace(incident, appended=command.appended)
+        if incident.next_generation == job.generation_number
+        else incident
+        for incident in job.incidents
+    )
+    return replace(job, incidents=tuple(incidents))
+
+
 def _with_incident(
-    job: Job, context: Context, failure: c.Failure, reason: str, attempt: Attempt | None = None
+    job: Job,
+    context: Context,
+    failure: c.FailGeneration | c.FinishRun,
+    attempt: Attempt | None = None,
 ) -> tuple[Incident, ...]:
     if failure.cause is None:
         return job.incidents
     incident = Incident(
         number=job.incident_count + 1,
         generation=job.generation_number,
-        reason=reason,
+        reason=failure.reason,
         cause=failure.cause,
         collateral=failure.collateral,
         culprits=failure.culprits,

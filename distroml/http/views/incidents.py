@@ -52,6 +52,16 @@ class IncidentView(Struct, frozen=True, kw_only=True):
     verdict: Annotated[
         Verdict | None, Meta(description="rank, host and cause in words, with evidence and advice")
     ] = None
+    appended: Annotated[
+        tuple[str, ...],
+        Meta(
+            description="some files to which both the failed script and its restart have appended"
+        ),
+    ] = ()
+    may_have_skipped: Annotated[
+        bool,
+        Meta(description="whether the script resumed from a save that the failure had followed"),
+    ] = False
 
 
 class IncidentList(Struct, frozen=True):
@@ -92,4 +102,6 @@ def incident_view(incident: Incident, verdict: Verdict | None = None) -> Inciden
         remedy=incident.remedy,
         ends_generation=incident.ends_generation,
         verdict=verdict,
+        appended=incident.appended,
+        may_have_skipped=incident.may_have_skipped,
     )

@@ -31,8 +31,8 @@ from distroml.launcher.state import (
 from distroml.launcher.state.admission import Admitted
 from distroml.launcher.state.timing import Cost
 from distroml.launcher.state.writer import Writer, Written
+from distroml.model.jobs.evidence.causes import CauseCode
 from distroml.model.layout.script_facts import Writing
-from distroml.model.reports import REFUSES
 from distroml.runtime.checkpoint.kept.format import Origin
 from distroml.runtime.checkpoint.kept.lease import Lease
 from distroml.runtime.script.inside.restore.rollback.kept import wire
@@ -130,12 +130,13 @@ class StateDirectory:
         """Have a state written soon, since the scheduler has announced an end. A signal's handler may call this."""
         self._is_warned = True
 
-    def note_failure(self, error: str, step: int) -> None:
+    def note_failure(self, code: str | None, error: str, step: int) -> None:
         """Record that the run has failed after ``step``, before its ranks are shut down."""
-        self._is_refused = error == REFUSES
+        self._is_refused = code == CauseCode.STATE_REFUSED
         if (resumed := self._listener.resumed) is None or self._is_refused:
             return
-        failure = failures.judge(self._failure_before, self._secrets.within(error), step, resumed)
+        error = self._secrets.within(error)
+        failure = failures.judge(self._failure_before, code, error, step, resumed)
         # Its newest state would push out the one that the next run should try.
         self._is_suspect = failure.suspect_step is not None
         with suppress(DistroMLError):  # the next run would only try the same state once more

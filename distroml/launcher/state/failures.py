@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 from distroml.common.text.losses import kind_of
-from distroml.model.reports import GIVES_WAY
+from distroml.model.jobs.evidence.causes import CauseCode
 from distroml.runtime.checkpoint.kept.lease import Failure
 from distroml.runtime.script.inside.restore.rollback.kept.wire import Resumed
 
 
-def judge(before: Failure | None, error: str, step: int, resumed: Resumed) -> Failure:
+def judge(
+    before: Failure | None, cause: str | None, error: str, step: int, resumed: Resumed
+) -> Failure:
     """Return the record of a run that has failed, given that of the run before it.
 
     One error says nothing about the state, since most are bugs. The same one again, with the same code and at no later
     step, may come from the state. So the next run tries an older one, which costs only the steps between the two.
     """
-    kind, is_unusable = kind_of(error), GIVES_WAY in error
+    kind, is_unusable = kind_of(error), cause == CauseCode.STATE_UNUSABLE
     is_again = (
         before is not None
         and (before.error, before.code) == (kind, resumed.code)

@@ -76,6 +76,8 @@ class Failure(Command, frozen=True, gc=False, kw_only=True):
     culprits: tuple[Culprit, ...] = ()
     observed_at: float = 0.0
     highest_step: int = 0
+    appended: tuple[str, ...] = ()
+    """See ``Incident.appended``. It belongs to the incident that has led to this generation."""
 
 
 class FailGeneration(Failure, frozen=True, gc=False, kw_only=True):

@@ -7,6 +7,7 @@ from enum import StrEnum
 
 from msgspec import Struct
 
+from distroml.model.jobs.evidence.causes import CauseCode, Moment, Refusal
 from distroml.model.jobs.evidence.clues import Clues
 from distroml.model.jobs.evidence.stacks import Stacks
 
@@ -122,6 +123,11 @@ class Cause(Struct, frozen=True, gc=False, kw_only=True):
     """The result of probing ``gpus``, or empty until it is known."""
     clues: Clues | None = None
     """Further evidence, or None below ``Feature.CLUES``."""
+    code: CauseCode | None = None
+    """None below ``Feature.CAUSE_CODES``, like the rest. ``evidence.sentences`` then derives it."""
+    moment: Moment | None = None
+    refusal: Refusal | None = None
+    """Why no restart has followed."""
 
 
 class Culprit(Struct, frozen=True, gc=False, array_like=True, order=True):
@@ -187,6 +193,14 @@ class Incident(Struct, frozen=True, gc=False, kw_only=True):
     """How the anomaly was handled, if this incident is an anomaly."""
     attempt: Attempt | None = None
     """The failed attempt, if the generation was an attempt at in-place recovery."""
+    appended: tuple[str, ...] = ()
+    """The files to which both the failed script and its restart have appended, known once the restart has ended."""
+
+    @property
+    def may_have_skipped(self) -> bool:
+        """Whether the restart has resumed from a save that the failure followed, and so after the code that failed."""
+        moment = self.cause.moment
+        return moment is not None and moment.follows_save and self.resume_step == self.highest_step
 
     @property
     def remedy(self) -> Remedy | None:

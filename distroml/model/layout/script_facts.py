@@ -127,6 +127,10 @@ class ScriptFact(Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True
     pace: Pace | None = None
     raised: Raised | None = None
     """The exception with which the script is leaving. Its exit handlers may take long."""
+    has_returned: bool = False
+    """Whether the script has come to its end without an error, and its interpreter is exiting."""
+    appended: tuple[str, ...] = ()
+    """Under ``distroml-run``, the files to which this start has appended after an earlier one."""
     is_launched: bool = False
     """Whether the script runs under ``distroml-run``, whose options differ from those of ``submit``."""
     has_state_dir: bool = False

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from distroml.model import Generation, Job, Node
+from distroml.model import Cause, Generation, Job, Node
 from distroml.model.commands import AnyCommand
 from distroml.model.reports import ShardFact, WorkerFact
 from distroml.runtime.coordinator.monitoring.facts import (
     Facts,
     Now,
     ReconcilerSettings,
+    RestartPolicy,
     members_facts,
     ranks_of,
 )
@@ -40,6 +41,27 @@ class WriteManifest(Struct, frozen=True, kw_only=True):
     """Whether all ranks have finished, so that this is the last chance to commit their state."""
 
 
+class Failed(Struct, frozen=True, kw_only=True):
+    """The facts about a failed generation by which ``restarts.refusals`` decides."""
+
+    policy: RestartPolicy
+    job: Job
+    cause: Cause
+    highest_step: int
+    is_strike: bool = True
+    """Whether it counts toward ``max_restarts``, as a planned change or an attempt to recover in place does not."""
+    has_progressed: bool = False
+    has_survivors: bool = False
+    """Whether a script's process had outlived the generation before."""
+    is_hopeless: bool = False
+    """Whether ``fatal_errors`` expects the error in every retry, and no other hosts are left to try."""
+
+    @property
+    def strikes(self) -> int:
+        """The number of restarts since the last progress."""
+        return 0 if self.has_progressed else self.job.strikes
+
+
 class Decision(Struct, frozen=True, kw_only=True):
     """An action and its human-readable reason."""
 
@@ -47,6 +69,10 @@ class Decision(Struct, frozen=True, kw_only=True):
     reason: str
     together: bool = False
     """Whether to propose this without awaiting the outcome of the job's previous decision."""
+    failed: Failed | None = None
+    """The facts behind a decision on a restart, which the ranks' stacks may yet change."""
+    failure_text: str = ""
+    """The part of the action's reason that describes a failure."""
 
 
 class Turn(Struct, frozen=True, kw_only=True):

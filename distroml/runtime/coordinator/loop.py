@@ -145,6 +145,7 @@ class Coordinator:
         may_decide: returns False while this node, even as leader, is not ready to propose commands.
         is_deleting: returns whether this node's garbage collector is deleting a directory.
         clock: the source of timestamps for this node's proposals.
+        review: returns a decision as it is to be proposed, given the stacks of ranks that hang.
     """
 
     def __init__(
@@ -160,12 +161,13 @@ class Coordinator:
         may_decide: Callable[[], bool] = lambda: True,
         is_deleting: Callable[[str], bool] = lambda directory: False,
         clock: LogClock | None = None,
+        review: Callable[[Decision], Awaitable[Decision]] | None = None,
     ) -> None:
         self._node = node
         self._raft = raft
         self._replica = replica
         self._observations = observations
-        self._propose = propose
+        self._propose, self._review = propose, review
         self._settings = settings
         self._may_decide = may_decide
         self._clock = clock or LogClock(time.time, time.monotonic)
@@ -393,7 +395,7 @@ class Coordinator:
 
     def _carry_out(self, decisions: Sequence[Decision], now_s: float) -> None:
         """Execute decisions in the background, in order for each job or node."""
-        proposals: dict[str, list[list[tuple[AnyCommand, str]]]] = {}
+        proposals: dict[str, list[list[Decision]]] = {}
         for decision in decisions:
             action = decision.action
             if isinstance(action, WriteManifest):
@@ -402,7 +404,7 @@ class Coordinator:
                 chain = proposals.setdefault(_subject(action), [])
                 if not (decision.together and chain):
                     chain.append([])
-                chain[-1].append((action, decision.reason))
+                chain[-1].append(decision)
         self._left_alone = {name: at for name, at in self._left_alone.items() if at > now_s}
         for subject, chain in proposals.items():
             if subject in self._under_way or subject in self._left_alone:
@@ -413,12 +415,12 @@ class Coordinator:
             self._start(self._propose_chain(subject, chain, self._term))
 
     async def _propose_chain(
-        self, subject: str, chain: Sequence[Sequence[tuple[AnyCommand, str]]], term: int
+        self, subject: str, chain: Sequence[Sequence[Decision]], term: int
     ) -> None:
         try:
             for together in chain:
                 # Order is preserved: each task submits its entry before its first await.
-                proposing = [self._propose_one(subject, *proposal, term) for proposal in together]
+                proposing = [self._propose_one(subject, decision, term) for decision in together]
                 for outcome in await asyncio.gather(*proposing, return_exceptions=True):
                     if isinstance(outcome, BaseException):
                         raise outcome
@@ -432,7 +434,10 @@ class Coordinator:
             self._under_way.discard(subject)
             self.kick()
 
-    async def _propose_one(self, subject: str, command: AnyCommand, reason: str, term: int) -> None:
+    async def _propose_one(self, subject: str, decision: Decision, term: int) -> None:
+        decision = await self._review(decision) if self._review else decision
+        command, reason = decision.action, decision.reason
+        assert not isinstance(command, WriteManifest)
         name = type(command).__name__
         self.decisions[name] = self.decisions.get(name, 0) + 1
         _log.info("%s: %s: %s", subject, name, reason)

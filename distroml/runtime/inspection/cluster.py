@@ -12,15 +12,15 @@ from msgspec.structs import replace
 from distroml.consensus.state import ClusterState
 from distroml.errors import Conflict, DistroMLError, NotFound
 from distroml.model import GONE, FailureKind, Job, NodeStatus
-from distroml.model.commands import MAX_ENTRY_BYTES, AnyCommand, FailGeneration, FinishRun, Outcome
+from distroml.model.commands import MAX_ENTRY_BYTES, FailGeneration, FinishRun
 from distroml.model.jobs.evidence.stacks import Stacks
 from distroml.model.levels import Feature
 from distroml.runtime.agent.processes.local_worker import LocalWorker
-from distroml.runtime.coordinator.loop import Propose
+from distroml.runtime.coordinator.decisions import Decision
 from distroml.runtime.inspection import wire
 from distroml.runtime.inspection.dumps import fitted, merged, unanswered
 from distroml.runtime.inspection.exchange import Exchange, Links
-from distroml.runtime.inspection.holdups.amending import amended, may_be_hang
+from distroml.runtime.inspection.holdups.amending import amended, may_be_hang, reconsidered
 from distroml.runtime.inspection.holdups.finding import holdup_in, odd_first
 from distroml.runtime.inspection.local_stacks import LocalStacks
 from distroml.runtime.inspection.sessions import START_S, Sessions
@@ -95,22 +95,22 @@ class Inspection:
         holdup = holdup_in(whole, [member.rank for member in generation.members])
         return replace(fitted(odd_first(whole, holdup), MAX_STACKS_BYTES), holdup=holdup)
 
-    def adding_stacks(self, propose: Propose) -> Propose:
-        """Wrap the coordinator's ``propose`` so that commands about a hang include stack dumps, and blame whom these show.
+    async def with_stacks(self, decision: Decision) -> Decision:
+        """Return a decision about a hang with the ranks' stacks, and with the blame and the end that these call for.
 
         No rank is killed before the command is committed, so the dumps show where the ranks hang.
         """
+        if not isinstance(decision.action, FailGeneration | FinishRun):
+            return decision
+        command = await self._with_stacks(decision.action, decision.failure_text)
+        if command is decision.action:
+            return decision
+        command = reconsidered(command, decision.failed) if decision.failed else command
+        return replace(decision, action=command, reason=command.reason)
 
-        async def proposing(
-            command: AnyCommand, timeout_s: float, *, term: int | None = None
-        ) -> Outcome:
-            if isinstance(command, FailGeneration | FinishRun):
-                command = await self._with_stacks(command)
-            return await propose(command, timeout_s, term=term)
-
-        return proposing
-
-    async def _with_stacks(self, command: FailGeneration | FinishRun) -> FailGeneration | FinishRun:
+    async def _with_stacks(
+        self, command: FailGeneration | FinishRun, failure_text: str
+    ) -> FailGeneration | FinishRun:
         state, cause = self._state(), command.cause
         job = state.jobs.get(command.job_id)
         if cause is None or job is None or not job.training_generation:
@@ -123,7 +123,7 @@ class Inspection:
         if not is_late:
             assert stacks.holdup is not None
             nodes = {member.rank: member.node for member in job.training_generation.members}
-            if (with_holdup := amended(command, stacks.holdup, nodes)) is None:
+            if (with_holdup := amended(job, command, failure_text, stacks.holdup, nodes)) is None:
                 return command
             command = with_holdup
         assert command.cause is not None

@@ -30,6 +30,7 @@ def incident(number=1, **changes):
         "number": number,
         "next_generation": number + 1,
         "reason": f"generation {number}: a kill",
+        "cause": {},
         "verdict": KILLED,
         "highest_step": 35,
         "first_step_at": None,
@@ -133,6 +134,32 @@ def test_the_verdict_on_a_final_failure_comes_last_with_why_nothing_restarts():
     assert lines[0].startswith("train.py failed after step 35")
     assert lines[2] == "cause: rank 1 on host b was killed"
     assert lines[-1] == "  No restart follows: --max-restarts is 1."
+
+
+def test_the_code_of_a_refusal_decides_what_is_said_whatever_the_reason():
+    job = JOB | {"status": "FAILED", "reason": "other words", "finished_at": JOB["started_at"]}
+
+    def ending(refusal):
+        final = incident(next_generation=None, cause={"refusal": refusal})
+        return text([begun().ending(job, [final], None)])
+
+    assert ending("script_ended").endswith(
+        "No restart follows: the script had come to its end on all ranks. To restart all the same, pass --max-restarts."
+    )
+    assert ending("own_error") == ending("of a later release")
+    assert ending("own_error").endswith("are echoes of this failure, not its cause.")
+
+
+def test_the_summary_says_what_a_restart_has_appended_to_or_may_have_skipped():
+    job = JOB | {"status": "COMPLETED", "finished_at": JOB["started_at"]}
+
+    def summary(**changes):
+        return text([begun().ending(job, [recovered() | changes], None)])
+
+    assert "warning" not in summary()
+    assert "appended to a.csv, b.log again" in summary(appended=["/x/a.csv", "/x/b.log"])
+    assert "warning" not in summary(appended=["/x/a.csv"], steps_lost=0), "nothing was repeated"
+    assert "after its save of step 35, and resumed from there" in summary(may_have_skipped=True)
 
 
 def test_a_verdict_fits_a_screen_and_cannot_steer_the_terminal():

@@ -13,6 +13,7 @@ from distroml.model import commands as c
 from distroml.model.commands.pausing import PauseJob, ReleaseSlots, ResumeJob
 from distroml.model.commands.projects import CreateProject, RemoveProject
 from distroml.model.jobs.accounting.timesheets import Loss
+from distroml.model.jobs.evidence.causes import Moment
 from distroml.model.levels import Feature
 from distroml.model.projects import Project
 from tests.builders import Log, commit, fail, form, members, node, submit
@@ -54,6 +55,17 @@ def test_each_second_is_in_one_part() -> None:
     parts = {"queued": 30, "starting": 10, "training": 200, "waiting": 5, "recovering": 10}
     assert totals(log).seconds == parts
     assert totals(log).losses == {"exit": Loss(failures=1, seconds=2 + 5 + 10, steps=0)}
+
+
+@pytest.mark.parametrize(
+    ("level", "stalled_at", "lost_s"),
+    [(Feature.CAUSE_CODES, 170.0, 30), (Feature.CAUSE_CODES, 20.0, 100), (Feature.CLUES, 170.0, 2)],
+)
+def test_lost_time_runs_from_the_last_step(level: int, stalled_at: float, lost_s: float) -> None:
+    log = training(Log(level=level))
+    cause = Cause(kind=FailureKind.EXIT, moment=Moment(stalled_at=stalled_at))
+    log.ok(fail("job-1", 1, cause=cause, observed_at=198.0), at=200.0)
+    assert totals(log).losses["exit"].seconds == lost_s
 
 
 def test_steps_are_lost_once_when_the_recovery_fails_too() -> None:

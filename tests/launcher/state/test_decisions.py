@@ -8,7 +8,7 @@ from distroml.errors import InvalidSpec
 from distroml.launcher import options
 from distroml.launcher.state import changes, failures, scheduler, timing
 from distroml.launcher.state.timing import Cost
-from distroml.model.reports import GIVES_WAY
+from distroml.model.jobs.evidence.sentences import GIVES_WAY, code_in
 from distroml.runtime.script.inside.restore.rollback.kept.wire import Resumed
 
 
@@ -55,9 +55,12 @@ def test_options_that_would_be_ignored_are_refused(line, said):
     ],
 )
 def test_only_the_same_error_with_the_same_code_makes_a_state_suspect(error, step, code, suspect):
-    first = failures.judge(None, "ValueError: loss 3", 50, Resumed(20, "a"))
+    first = failures.judge(None, None, "ValueError: loss 3", 50, Resumed(20, "a"))
     assert first.suspect_step is None
-    assert failures.judge(first, error, step, Resumed(40, code)).suspect_step == suspect
+    assert (
+        failures.judge(first, code_in(error), error, step, Resumed(40, code)).suspect_step
+        == suspect
+    )
 
 
 def test_a_slow_write_is_rarer_begins_earlier_and_is_reported():

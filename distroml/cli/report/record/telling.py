@@ -167,8 +167,8 @@ def _reason(record: Record) -> str:
     """Return why a job has its status, unless a verdict tells."""
     assert record.job is not None
     job = record.job
-    if final_failure(job, record.incidents) is not None:
-        return f"It was not restarted: {why}." if (why := why_final(job)) else ""
+    if (final := final_failure(job, record.incidents)) is not None:
+        return f"It was not restarted: {why}" if (why := why_final(job, final)) else ""
     host = record.launchers[0].host if record.launchers else ""
     return f"Reason: {in_users_words(job['reason'], host)}" if job["reason"] else ""
 

@@ -122,3 +122,5 @@ class EndEvidence(Struct, frozen=True, gc=False, kw_only=True):
     """The Python frames of the thread that got a fatal signal, innermost first, as ``faulthandler`` lists them."""
     last_words: tuple[str, ...] = ()
     """The last message of native code before a crash, or the last lines of output before an exit."""
+    is_at_exit: bool = False
+    """Whether the script had come to its end without an error, and a signal ended its interpreter."""

@@ -52,6 +52,12 @@ _MISUSED_NETWORK: Final = re.compile(
     r"|EnforceNotMet|\[enforce fail",
     re.IGNORECASE,
 )
+TIMED_OUT: Final = re.compile(
+    r"Timed out waiting \d+ms for|collective operation timeout|failed to pass monitoredBarrier"
+    r"|wait timeout after \d+ms|Timed out after \d+ seconds waiting for clients|Socket Timeout"
+    r"|Operation timed out!"
+)
+"""The errors with which Gloo, NCCL's watchdog and torch's store give up waiting for other ranks."""
 MAX_CHARACTERS: Final = 200
 
 

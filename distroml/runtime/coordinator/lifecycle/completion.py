@@ -22,7 +22,11 @@ from distroml.runtime.coordinator.lifecycle.failure_cause import (
     ranks_text,
 )
 from distroml.runtime.coordinator.lifecycle.numerics import remarks_on
-from distroml.runtime.coordinator.lifecycle.scripts import completed_text, record_restart
+from distroml.runtime.coordinator.lifecycle.scripts import (
+    appended_again,
+    completed_text,
+    record_restart,
+)
 from distroml.runtime.coordinator.monitoring.facts import run_duration_s, sighting_of
 
 SCRIPT_KEEPS = "what its script had saved is kept"
@@ -66,8 +70,9 @@ def finish(
         culprits=because.culprits if because else (),
         observed_at=because.observed_at if because else 0.0,
         highest_step=run.highest_step,
+        appended=appended_again(run),
     )
-    return Decision(action=command, reason=reason)
+    return Decision(action=command, reason=reason, failure_text=because.reason if because else "")
 
 
 def conclude(

@@ -1,7 +1,7 @@
 """Handling of a failed generation: what caused it, and whether the run restarts.
 
-Pure; used by ``reconciler``. ``failure_cause`` determines what happened. This module decides whether to recover after a
-backoff, mark a checkpoint corrupt, or give up.
+Pure; used by ``reconciler``. ``failure_cause`` determines what happened, and ``restarts.refusals`` whether a restart
+follows. This module gathers their inputs, and builds the commands.
 """
 
 from __future__ import annotations
@@ -25,19 +25,15 @@ from distroml.model import (
 )
 from distroml.model.commands import FailGeneration, MarkCheckpointCorrupt
 from distroml.model.commands.gpu_health import Finding, ReportGpu
+from distroml.model.jobs.evidence.causes import STANDSTILLS, CauseCode, Moment, Refusal
+from distroml.model.jobs.evidence.sentences import GIVEN_UP, REFUSES
 from distroml.model.jobs.incidents import SuspectedGpu
 from distroml.model.levels import Feature
 from distroml.model.nodes.gpus import GpuState
 from distroml.model.nodes.node import find_gpu
-from distroml.model.reports import (
-    CHECKPOINT_ERRORS,
-    GIVEN_UP,
-    WorkerFact,
-    WorkerOutcome,
-    WorkerPhase,
-)
+from distroml.model.reports import CHECKPOINT_ERRORS, WorkerFact, WorkerOutcome, WorkerPhase
 from distroml.runtime.coordinator.checkpoints.progress import Progress
-from distroml.runtime.coordinator.decisions import Decision, RunView, Turn, at_work
+from distroml.runtime.coordinator.decisions import Decision, Failed, RunView, Turn, at_work
 from distroml.runtime.coordinator.lifecycle import scripts
 from distroml.runtime.coordinator.lifecycle.completion import finish
 from distroml.runtime.coordinator.lifecycle.failure_cause import (
@@ -59,6 +55,8 @@ from distroml.runtime.coordinator.lifecycle.fatal_errors import (
     may_be_host_specific,
     untried,
 )
+from distroml.runtime.coordinator.lifecycle.restarts.moments import with_moment
+from distroml.runtime.coordinator.lifecycle.restarts.refusals import is_own_error, refusal_of
 from distroml.runtime.coordinator.lifecycle.retries import (
     is_last_chance,
     still_ruled_out,
@@ -76,7 +74,7 @@ from distroml.runtime.coordinator.monitoring.gpu_errors import (
     is_out_of_restarts,
     named,
 )
-from distroml.runtime.coordinator.monitoring.hang import STANDSTILL, find_hang, find_idle, find_mute
+from distroml.runtime.coordinator.monitoring.hang import find_hang, find_idle, find_mute
 from distroml.runtime.coordinator.scheduling.eligibility import fits_without
 
 _BEYOND_START = frozenset({WorkerPhase.TRAINING, WorkerPhase.FINISHING, WorkerPhase.FINISHED})
@@ -111,9 +109,7 @@ def verdict_on(turn: Turn, run: RunView, evidence: list[Evidence]) -> Blame | No
     failing_s = sighting_of(run.job, turn.facts).failing_since_s
     policy = _policy_of(turn, run.job)
     # A script's own error would fail the run, so first wait in case it was only caused by a killed peer.
-    is_final = policy is RestartPolicy.EXTERNAL and scripts.refused_restart(
-        policy, run.job, verdict, evidence
-    )
+    is_final = policy is RestartPolicy.EXTERNAL and is_own_error(verdict.cause)
     if policy is RestartPolicy.EXTERNAL and scripts.awaited_news(turn, run, evidence):
         return None
     if _awaits_late_cause(turn, run, evidence):
@@ -164,12 +160,14 @@ def fail_generation(
     policy = _policy_of(turn, job)
     owns_hosts = policy is not RestartPolicy.PROGRESS and not run.generation.gpus
     verdict = (_with_hosts_gpus if owns_hosts else _with_gpus)(turn, run, verdict, evidence)
+    verdict = with_moment(run, verdict, evidence)
     blameless = verdict.cause.kind in BLAMELESS
     at_once = blameless and (bool(marks) or verdict.cause.kind is not FailureKind.CHECKPOINT_AWAY)
     marks += scripts.record_restart(turn, run, ends=True)
     attempt = scripts.failed_attempt(turn, run, verdict)
     is_excused = job.is_exempt_from_strikes(attempt)
-    if is_excused and attempt and attempt.given_up and GIVEN_UP not in verdict.reason:
+    failure_text, says_so = verdict.reason, verdict.cause.code is CauseCode.IN_PLACE_FAILED
+    if is_excused and attempt and attempt.given_up and not says_so:
         verdict = replace(verdict, reason=GIVEN_UP + attempt.given_up)
     reason = shortened(f"generation {number}: {verdict.reason}", MAX_REASON_BYTES)
     highest_step = _steps_at_stake(turn, run)
@@ -188,19 +186,24 @@ def fail_generation(
     )
     is_strike = not (blameless or is_excused)
     if policy is not RestartPolicy.PROGRESS:
-        is_counted = policy is RestartPolicy.COUNTED
-        refusal = scripts.refused_restart(policy, job, verdict, evidence)
-        is_failure = not blameless or cause.kind is FailureKind.GPU
-        if refusal and (is_strike or (is_counted and is_failure)):
-            return [*marks, finish(run, JobStatus.FAILED, refusal, because=verdict)]
-        fatal, tries_others, at_once = None, False, at_once or is_counted
+        fatal, tries_others, at_once = None, False, at_once or policy is RestartPolicy.COUNTED
     ruled_out = to_rule_out(turn, job, cause) if tries_others and is_strike else ()
-    if fatal is not None and not ruled_out and not is_excused:
-        if cause.node in job.ruled_out:
-            fatal = untried(fatal, turn.settings.other_host_wait_s)
-        return [*marks, finish(run, JobStatus.FAILED, fatal, because=verdict)]
-    if strikes >= job.spec.max_restarts and is_strike:
-        return [*marks, _give_up(run, strikes, reason, verdict)]
+    failed = Failed(
+        policy=policy,
+        job=job,
+        cause=cause,
+        highest_step=highest_step,
+        is_strike=is_strike,
+        has_progressed=progressed,
+        has_survivors=any(fact.marks.has_survived for fact in run.ranks.values()),
+        is_hopeless=fatal is not None and not ruled_out and not is_excused,
+    )
+    if refusal := refusal_of(failed):
+        detailed = fatal if fatal and refusal is Refusal.HOPELESS else reason
+        why = _final_reason(turn, failed, refusal, verdict.reason, detailed)
+        verdict = replace(verdict, cause=replace(cause, refusal=refusal))
+        ending = finish(run, JobStatus.FAILED, why, because=verdict)
+        return [*marks, replace(ending, failed=failed)]
     command = FailGeneration(
         job_id=job.job_id,
         generation=number,
@@ -214,8 +217,30 @@ def fail_generation(
         ruled_out=ruled_out or still_ruled_out(job),
         attempt=attempt,
         has_saved=saves_count,
+        appended=scripts.appended_again(run),
     )
-    return [*marks, Decision(action=command, reason=reason)]
+    decision = Decision(action=command, reason=reason, failed=failed, failure_text=failure_text)
+    return [*marks, decision]
+
+
+def _final_reason(turn: Turn, failed: Failed, refusal: Refusal, failure: str, detailed: str) -> str:
+    """Return the reason of a run that fails.
+
+    Args:
+        failure: the description of its last failure.
+        detailed: the same with the number of its generation, or with why no retry can help.
+    """
+    job = failed.job
+    match refusal:
+        case Refusal.USED_UP:
+            return f"{failure} (after {job.restarts} of {job.spec.max_restarts} restarts)"
+        case Refusal.NO_PROGRESS:
+            return _gave_up(job, failed.strikes, detailed)
+        case Refusal.HOPELESS if failed.cause.node in job.ruled_out:
+            return untried(detailed, turn.settings.other_host_wait_s)
+        case Refusal.HOPELESS:
+            return detailed
+    return REFUSES if failed.cause.code is CauseCode.STATE_REFUSED else failure
 
 
 def _policy_of(turn: Turn, job: Job) -> RestartPolicy:
@@ -304,7 +329,8 @@ def end_if_out_of_restarts(run: RunView) -> list[Decision]:
     """
     if not is_out_of_restarts(run.job):
         return []
-    return [_give_up(run, run.job.spec.max_restarts, run.job.incidents[-1].reason, None)]
+    reason = _gave_up(run.job, run.job.spec.max_restarts, run.job.incidents[-1].reason)
+    return [finish(run, JobStatus.FAILED, reason)]
 
 
 def _steps_at_stake(turn: Turn, run: RunView) -> int:
@@ -327,12 +353,10 @@ def _steps_at_stake(turn: Turn, run: RunView) -> int:
     )
 
 
-def _give_up(run: RunView, strikes: int, reason: str, verdict: Blame | None) -> Decision:
-    first = run.job.first_strike if strikes else ""
+def _gave_up(job: Job, strikes: int, reason: str) -> str:
+    first = job.first_strike if strikes else ""
     message = f"gave up after {strikes} restart{'s'[: strikes != 1]} without progress: {reason}"
-    if first:
-        message += f"; the first time: {first}"
-    return finish(run, JobStatus.FAILED, message, because=verdict)
+    return f"{message}; the first time: {first}" if first else message
 
 
 def _backoff_s(turn: Turn, job: Job) -> float:
@@ -476,7 +500,7 @@ def hanging(turn: Turn, run: RunView) -> Blame | None:
         # A hung script would pass for a survivor, since its background thread responds. Blame every rank that is not
         # waiting.
         others = (m for m in run.generation.members if m is not culprit and m.rank in seen)
-        busy = [m for m in others if seen[m.rank].waiting_s <= 0 and STANDSTILL in reason]
+        busy = [m for m in others if seen[m.rank].waiting_s <= 0 and hang.code in STANDSTILLS]
         verdict = verdict_against(turn, run, FailureKind.HANG, reason, [culprit, *busy])
     elif hang.only_script:  # its worker kills it and keeps the standby process
         cause = replace(verdict.cause, pid=seen[hang.rank].program_pid)
@@ -486,7 +510,9 @@ def hanging(turn: Turn, run: RunView) -> Blame | None:
         cause = replace(verdict.cause, rank=None, node=None, pid=None)
         ranks = all_ranks(run.generation, run.job.outgoing)
         verdict = replace(verdict, cause=cause, collateral=tuple(ranks))
-    return replace(verdict, observed_at=turn.now.wall_s - hang.since_s)
+    moment = Moment(still_s=hang.since_s if hang.code in STANDSTILLS else None)
+    cause = replace(verdict.cause, code=hang.code, moment=moment)
+    return replace(verdict, cause=cause, observed_at=turn.now.wall_s - hang.since_s)
 
 
 def lost_at_the_end(
@@ -528,7 +554,8 @@ def _may_come_back(turn: Turn, node: str) -> bool:
 def unasked_stop(turn: Turn, run: RunView) -> Blame:
     """Return a verdict for workers that stopped cleanly without a stop request."""
     reason = f"{ranks_text(sorted(run.ranks))} stopped at step {run.highest_step} without a request"
-    return verdict_against(turn, run, FailureKind.ERROR, reason, run.generation.members)
+    verdict = verdict_against(turn, run, FailureKind.ERROR, reason, run.generation.members)
+    return replace(verdict, cause=replace(verdict.cause, code=CauseCode.OWN_ERROR))
 
 
 def verdict_against(
@@ -545,6 +572,7 @@ def verdict_against(
             node=guilty[0].node,
             pid=seen[guilty[0].rank].pid if guilty[0].rank in seen else None,
             error=shortened(reason, MAX_ERROR_BYTES),
+            code=CauseCode.OTHER,
         ),
         collateral=tuple(
             rank for rank in all_ranks(run.generation, run.job.outgoing) if rank not in ranks

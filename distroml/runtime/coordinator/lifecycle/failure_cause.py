@@ -16,23 +16,26 @@ from msgspec.structs import replace
 
 from distroml.common.text.shortening import shortened
 from distroml.model import Cause, Culprit, FailureKind, Generation, Job, Member
+from distroml.model.jobs.evidence.causes import CauseCode
 from distroml.model.jobs.evidence.clues import MAX_NAMED_RANKS, Clues
 from distroml.model.jobs.evidence.ends import NO_SPACE, EndEvidence, Raised
 from distroml.model.reports import (
     CHECKPOINT_ERRORS,
-    GIVEN_UP,
     INSTALLED_OVER,
-    STARTS_AGAIN,
-    STEPS_ASIDE,
-    STORE_OUTDATED,
+    KILLS,
     ProgramEnd,
     WorkerFact,
     WorkerFailure,
     WorkerPhase,
     fatal_signal,
+    has_lost_child,
     is_peer_connection_error,
 )
-from distroml.runtime.accelerators.health.device_errors import device_error_in, network_error_in
+from distroml.runtime.accelerators.health.device_errors import (
+    TIMED_OUT,
+    device_error_in,
+    network_error_in,
+)
 from distroml.runtime.coordinator.monitoring.facts import (
     Facts,
     ReconcilerSettings,
@@ -62,6 +65,7 @@ MAX_REASON_BYTES = MAX_ERROR_BYTES + 256
 Together these limits are well under ``commands.MAX_ENTRY_BYTES``.
 """
 _NUMBER = re.compile(r"(?<!line )\b(0x[0-9a-f]+|\d+)\b|(?<=[a-z_])\d+")
+_NOT_OF_THE_SCRIPT = (CauseCode.STORE_OUTDATED, CauseCode.NO_SAVE_YET, CauseCode.STATE_UNUSABLE)
 
 
 class Evidence(Struct, frozen=True, kw_only=True):
@@ -103,6 +107,29 @@ class Evidence(Struct, frozen=True, kw_only=True):
     @property
     def raised(self) -> Raised | None:
         return self.ending.raised if self.ending else None
+
+    @property
+    def given_code(self) -> CauseCode | None:
+        """Why DistroML itself has ended the rank's script, if it has."""
+        end = self.fact and self.fact.program_end
+        return end.given_code if end else None
+
+    @property
+    def kill(self) -> CauseCode | None:
+        """Whether a signal from outside has ended the rank's script, or a child that it cannot do without."""
+        end = self.fact and self.fact.program_end
+        if not end:
+            return None
+        if fatal_signal(end.exit_code) in KILLS:
+            return CauseCode.KILLED
+        return CauseCode.LOADER_KILLED if has_lost_child(end) else None
+
+    @property
+    def is_external(self) -> bool:
+        """Whether the rank failed for a reason outside its own script, and not because of another rank."""
+        if self.fact is None or self.fact.program_end is None:
+            return not self.echo  # its host or worker is gone
+        return self.kill is not None or self.of_device or self.given_code in _NOT_OF_THE_SCRIPT
 
 
 class Blame(Struct, frozen=True, kw_only=True):
@@ -207,8 +234,8 @@ def _of_exiting_scripts(
 
     An exception alone ends no generation, since the script's exit handlers are to have their time.
     """
-    ends = [sign.fact.program_end for sign in signs if sign.fact and sign.fact.program_end]
-    if not ends or any(end.error.startswith(GIVEN_UP) for end in ends):
+    ends = [sign for sign in signs if sign.fact and sign.fact.program_end]
+    if not ends or any(sign.given_code is CauseCode.IN_PLACE_FAILED for sign in ends):
         return []
     failed, exiting = {sign.rank for sign in signs}, []
     for member in scene.generation.members:
@@ -259,14 +286,41 @@ def blame(
     own_fault = {e.rank for e in guilty}
     together = [e.rank for e in evidence if root.of_node and e.of_node and e.node == root.node]
     ranks = all_ranks(generation, outgoing)
+    cause = _cause(root, alone=len(together) <= 1)
     return Blame(
-        cause=replace(_cause(root, alone=len(together) <= 1), clues=_clues(root, evidence)),
+        cause=replace(cause, clues=_clues(root, evidence), code=_code(root, evidence)),
         collateral=tuple(rank for rank in ranks if rank not in own_fault),
         culprits=tuple(sorted({e.culprit for e in guilty if e.culprit})[:MAX_CULPRITS]),
         observed_at=min(root.felt_at or root.at, wall_s),
         reason=shortened(_sentence(root, together), MAX_REASON_BYTES),
         echoes_only=root.echo,
     )
+
+
+def is_infrastructure(evidence: Sequence[Evidence]) -> bool:
+    """Return whether a rank failed for a reason from outside, or all failed ranks blame the network."""
+    is_network = bool(evidence) and all(sign.of_network for sign in evidence)
+    return is_network or any(sign.is_external for sign in evidence)
+
+
+def _code(root: Evidence, evidence: Sequence[Evidence]) -> CauseCode:
+    """Return the code of a generation's failure. A connection error is the network's only if no rank shows more."""
+    if any(sign.given_code is CauseCode.STATE_REFUSED for sign in evidence):
+        return CauseCode.STATE_REFUSED
+    if root.echo and not root.is_external:
+        root = next((sign for sign in evidence if sign.is_external), root)
+    if root.of_node:
+        return CauseCode.HOST_LOST if root.kind is FailureKind.NODE_LOST else CauseCode.OTHER
+    if code := root.given_code or (CauseCode.DEVICE if root.of_device else root.kill):
+        return code
+    if root.is_external:
+        return CauseCode.OTHER
+    if root.fact and root.fact.program_end and not is_infrastructure(evidence):
+        return CauseCode.OWN_ERROR
+    if not (root.echo or root.of_network):
+        return CauseCode.OWN_ERROR
+    has_timed_out = any(TIMED_OUT.search(sign.description) for sign in evidence)
+    return CauseCode.TIMEOUT if has_timed_out else CauseCode.NETWORK
 
 
 def is_interruption(job: Job, evidence: Sequence[Evidence]) -> bool:
@@ -422,7 +476,10 @@ def _classified(job: Job, evidence: Evidence) -> Evidence:
         return replace(evidence, of_network=is_script and evidence.echo)
     if not end.error or network_error_in(output) is None:
         return evidence
-    is_decision = end.error.startswith((GIVEN_UP, STORE_OUTDATED))  # the recovery must follow it
+    if evidence.kill is CauseCode.LOADER_KILLED:  # torch raises that anywhere, also in a collective
+        return replace(evidence, echo=False)
+    # The recovery must follow these.
+    is_decision = evidence.given_code in (CauseCode.IN_PLACE_FAILED, CauseCode.STORE_OUTDATED)
     return replace(evidence, echo=not is_decision, of_network=True)
 
 
@@ -451,7 +508,7 @@ def _as_its_program(fact: WorkerFact) -> WorkerFact:
         return fact
     failure = None
     if end.error:
-        is_planned = end.error.startswith((STEPS_ASIDE, STARTS_AGAIN))
+        is_planned = end.given_code in (CauseCode.WARM_FAILED, CauseCode.SETUP_REPEATED)
         kind = FailureKind.STATE_GONE if is_planned else FailureKind.ERROR
         failure = WorkerFailure(kind=kind, error=end.error, traceback=end.traceback, at=end.at)
     return replace(

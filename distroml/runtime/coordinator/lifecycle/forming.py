@@ -14,11 +14,13 @@ from distroml.consensus.accounting.usage import takes_gpus, usage_of
 from distroml.model import Generation, Job, JobStatus, Member
 from distroml.model.commands import FormGeneration, PlaceSpares
 from distroml.model.datasets.task_jobs import is_dataset_job
+from distroml.model.jobs.evidence.causes import CauseCode
+from distroml.model.jobs.evidence.sentences import code_of
 from distroml.model.layout.placement import has_pieces, layout_of
 from distroml.model.levels import Feature
 from distroml.model.nodes.gpus import GpuState
 from distroml.model.nodes.locations import Location, by_rank
-from distroml.model.reports import HOST_LEAVES, WorkerFact, WorkerPhase
+from distroml.model.reports import WorkerFact, WorkerPhase
 from distroml.runtime.coordinator.checkpoints.progress import progress, write_decisions
 from distroml.runtime.coordinator.decisions import (
     Decision,
@@ -138,7 +140,7 @@ def _for_whole_nodes(request: Request, job: Job, freeing: tuple[str, ...]) -> Re
     awaited = [node for node in freeing if node in former or not former][:MAX_NAMED_NODES]
     held = f"slots are about to be free on {', '.join(awaited)}" if awaited else ""
     avoided = request.avoided if request.leaves else ()
-    if job.incidents and (cause := job.incidents[-1].cause).error == HOST_LEAVES:
+    if job.incidents and code_of(cause := job.incidents[-1].cause) is CauseCode.HOST_LEAVES:
         request = replace(request, barred=request.barred | {cause.node or ""})
     return replace(request, whole_nodes=former, held=request.held or held, avoided=avoided)
 

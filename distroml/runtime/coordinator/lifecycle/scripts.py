@@ -12,25 +12,14 @@ from distroml.consensus import restarts
 from distroml.model import BLAMELESS, FailureKind, Job, Member
 from distroml.model.commands import MarkStepped
 from distroml.model.datasets.task_jobs import is_dataset_job
+from distroml.model.jobs.evidence.causes import STANDSTILLS, CauseCode
 from distroml.model.jobs.evidence.clues import MAX_NAMED_RANKS, Clues
 from distroml.model.jobs.evidence.ends import EndEvidence
+from distroml.model.jobs.evidence.sentences import GIVEN_UP, LEFT_EARLY, code_of
 from distroml.model.jobs.incidents import Attempt
 from distroml.model.layout.script_facts import Recovery
 from distroml.model.levels import Feature
-from distroml.model.reports import (
-    GIVEN_UP,
-    GIVES_WAY,
-    KILLS,
-    LEFT_EARLY,
-    MISCONFIGURED_EXIT,
-    NO_SAVE_YET,
-    REFUSES,
-    STORE_OUTDATED,
-    WorkerFact,
-    WorkerOutcome,
-    WorkerPhase,
-    fatal_signal,
-)
+from distroml.model.reports import MISCONFIGURED_EXIT, WorkerFact, WorkerOutcome, WorkerPhase
 from distroml.runtime.coordinator.decisions import Decision, RunView, Turn
 from distroml.runtime.coordinator.lifecycle.failure_cause import (
     MAX_REASON_BYTES,
@@ -38,16 +27,17 @@ from distroml.runtime.coordinator.lifecycle.failure_cause import (
     Evidence,
     bounded,
     first_failure,
+    is_infrastructure,
     ranks_text,
 )
+from distroml.runtime.coordinator.lifecycle.restarts.moments import has_returned
 from distroml.runtime.coordinator.monitoring.facts import (
     FirstSeen,
-    RestartPolicy,
     has_dropped_out,
     sighting_of,
 )
 from distroml.runtime.coordinator.monitoring.failure_detector import Health
-from distroml.runtime.coordinator.monitoring.hang import STANDSTILL, HangSettings
+from distroml.runtime.coordinator.monitoring.hang import HangSettings
 from distroml.spec import JobSpec
 
 MAX_ATTEMPTS: Final = 3
@@ -65,6 +55,8 @@ WORKER_WAIT_S: Final = 60.0
 """The longest wait for a silent worker on a host that reports."""
 CATCH_UP_S: Final = 1.5
 """The time that a host or worker gets after a silence to notice and report what has happened."""
+MAX_APPENDED, MAX_PATH_BYTES = 4, 160
+"""The most files that an incident names as appended to again, and the size limit of each path."""
 MAX_SAVED_RESTARTS: Final = 200
 """The number of restarts after which saves alone no longer count as progress; the script may never load them."""
 
@@ -77,7 +69,8 @@ def holds_state(fact: WorkerFact) -> bool:
 def explained(turn: Turn, run: RunView, verdict: Blame) -> Blame:
     """If ranks failed only because a host was silent or a peer exited early with success, say so."""
     if verdict.echoes_only and _is_in_outage(turn, run, verdict.observed_at):
-        return replace(verdict, reason=f"{verdict.reason} (while a host was silent)")
+        cause = replace(verdict.cause, code=CauseCode.HOST_SILENT)
+        return replace(verdict, cause=cause, reason=f"{verdict.reason} (while a host was silent)")
     done = sorted(
         rank
         for rank, fact in run.ranks.items()
@@ -85,6 +78,7 @@ def explained(turn: Turn, run: RunView, verdict: Blame) -> Blame:
     )
     stopped = any(fact.stopped_s > 0 for fact in run.ranks.values())
     missed = verdict.echoes_only or (verdict.cause.kind is FailureKind.HANG and not stopped)
+    missed &= not all(map(has_returned, run.ranks.values()))
     if not done or not missed or run.generation.vacated or run.job.should_stop:
         return verdict
     node = next(member.node for member in run.generation.members if member.rank == done[0])
@@ -104,6 +98,7 @@ def explained(turn: Turn, run: RunView, verdict: Blame) -> Blame:
         exit_code=0,
         signal=None,
         error=LEFT_EARLY,
+        code=CauseCode.LEFT_EARLY,
     )
     return replace(
         verdict,
@@ -121,8 +116,10 @@ def fatal_reason(run: RunView, verdict: Blame, highest_step: int) -> str | None:
     """
     job, cause = run.job, verdict.cause
     before = job.incidents[-1] if job.incidents else None
-    stuck = before and before.cause.error == cause.error and highest_step <= before.highest_step + 1
-    if cause.exit_code == MISCONFIGURED_EXIT or (cause.error == LEFT_EARLY and stuck):
+    stuck = (
+        before and code_of(before.cause) is cause.code and highest_step <= before.highest_step + 1
+    )
+    if cause.exit_code == MISCONFIGURED_EXIT or (cause.code is CauseCode.LEFT_EARLY and stuck):
         return verdict.reason
     return None
 
@@ -132,10 +129,10 @@ def with_echoes(turn: Turn, run: RunView, evidence: list[Evidence]) -> list[Evid
 
     The peers of a lost rank may fail with any error, and may be reported first.
     """
-    is_explained = any(map(_is_external, evidence))
+    is_explained = any(sign.is_external for sign in evidence)
     return [
         replace(sign, echo=True, of_network=True)
-        if not _is_external(sign) and (is_explained or _is_in_outage(turn, run, sign.at))
+        if not sign.is_external and (is_explained or _is_in_outage(turn, run, sign.at))
         else sign
         for sign in evidence
     ]
@@ -151,9 +148,14 @@ def _is_in_outage(turn: Turn, run: RunView, at: float) -> bool:
 def awaited_news(turn: Turn, run: RunView, evidence: Sequence[Evidence]) -> str:
     """Return what could still change whether a failure is the script's own; empty if it can be judged."""
     seen, now_s = sighting_of(run.job, turn.facts), turn.now.monotonic_s
-    if seen.failing_since_s is None or any(map(_is_external, evidence)):
+    if seen.failing_since_s is None:
         return ""
     waited_s = now_s - seen.failing_since_s
+    is_at_exit = all(sign.ending and sign.ending.is_at_exit for sign in evidence)
+    if is_at_exit and waited_s < EXIT_S and not all(map(has_returned, run.ranks.values())):
+        return "the end of the other ranks"
+    if any(sign.is_external for sign in evidence):
+        return ""
     views = (turn.survey.views.get(member.node) for member in run.generation.members)
     if any(view and view.health is not Health.ALIVE for view in views) and waited_s < HOST_WAIT_S:
         return "a silent host"
@@ -184,38 +186,6 @@ def _is_behind(
     )
 
 
-def refused_restart(
-    policy: RestartPolicy, job: Job, verdict: Blame, evidence: Sequence[Evidence]
-) -> str | None:
-    """Return why a policy of ``distroml-run`` allows no further restart, or None if it allows one."""
-    ends = (sign.fact.program_end for sign in evidence if sign.fact)
-    if any(end and end.error == REFUSES for end in ends):
-        return REFUSES
-    if policy is RestartPolicy.COUNTED:
-        if job.restarts < job.spec.max_restarts:
-            return None
-        return f"{verdict.reason} (after {job.restarts} of {job.spec.max_restarts} restarts)"
-    is_own = verdict.cause.kind in (FailureKind.ERROR, FailureKind.EXIT)
-    is_excused = verdict.cause.error != LEFT_EARLY and _is_infrastructure(evidence)
-    return verdict.reason if is_own and not is_excused else None
-
-
-def _is_infrastructure(evidence: Sequence[Evidence]) -> bool:
-    """Return whether a rank failed for a reason from outside, or all failed ranks blame the network."""
-    is_network = bool(evidence) and all(sign.of_network for sign in evidence)
-    return is_network or any(map(_is_external, evidence))
-
-
-def _is_external(evidence: Evidence) -> bool:
-    """Return whether a rank failed for a reason outside its own script, and not because of another rank."""
-    if evidence.fact is None or evidence.fact.program_end is None:
-        return not evidence.echo  # its host or worker is gone
-    end = evidence.fact.program_end
-    was_killed = fatal_signal(end.exit_code) in KILLS
-    is_ours = end.error in (STORE_OUTDATED, NO_SAVE_YET) or GIVES_WAY in end.error
-    return was_killed or evidence.of_device or is_ours
-
-
 def has_saved(turn: Turn, run: RunView) -> bool:
     """Return whether a script that reports no steps has saved in this generation, its only sign of progress."""
     if run.job.highest_step > 0 or any(fact.step > 0 for fact in run.ranks.values()):
@@ -234,7 +204,7 @@ def may_count_saves(turn: Turn, job: Job, evidence: Sequence[Evidence]) -> bool:
     They do not after a script's own error, since it may write a file and fail at once in every start.
     """
     is_known = turn.level >= Feature.SAVES_AS_PROGRESS
-    return is_known and _is_infrastructure(evidence) and job.restarts < MAX_SAVED_RESTARTS
+    return is_known and is_infrastructure(evidence) and job.restarts < MAX_SAVED_RESTARTS
 
 
 def failed_attempt(turn: Turn, run: RunView, verdict: Blame) -> Attempt | None:
@@ -254,7 +224,7 @@ def failed_attempt(turn: Turn, run: RunView, verdict: Blame) -> Attempt | None:
     if before.given_up or cause.kind in BLAMELESS:
         return before
     number, error = before.number + 1, cause.error or ""
-    if error.startswith(GIVEN_UP):
+    if cause.code is CauseCode.IN_PLACE_FAILED:
         return Attempt(
             number=number, given_up=shortened(error.removeprefix(GIVEN_UP), MAX_REASON_BYTES)
         )
@@ -281,7 +251,7 @@ def _stage(fact: WorkerFact | None) -> str:
 
 def hang_limits(job: Job, settings: HangSettings) -> HangSettings:
     """Return a script's hang limits, raised after each apparent hang in case it was only waiting."""
-    hangs = sum(STANDSTILL in (incident.cause.error or "") for incident in job.incidents)
+    hangs = sum(code_of(incident.cause) in STANDSTILLS for incident in job.incidents)
     floors = settings.script_floors * HANG_LIMIT_FACTOR**hangs
     return replace(settings, script_floors=min(floors, settings.ceiling_s / settings.floor_s))
 
@@ -309,6 +279,16 @@ def record_restart(turn: Turn, run: RunView, *, ends: bool = False) -> list[Deci
     )
     reason = f"generation {run.generation.number}: {restarts.outcome(step)}"
     return [Decision(action=command, reason=reason)]
+
+
+def appended_again(run: RunView) -> tuple[str, ...]:
+    """Return the files to which a restarted script has appended again. Other recoveries cut or spare such files."""
+    scripts = (fact.script for fact in run.ranks.values() if fact.script)
+    plain = (
+        script for script in scripts if script.recovery in (Recovery.RESTART, Recovery.UNKNOWN)
+    )
+    paths = sorted({path for script in plain for path in script.appended})
+    return tuple(shortened(path, MAX_PATH_BYTES) for path in paths[:MAX_APPENDED])
 
 
 def completed_text(spec: JobSpec, outcomes: Mapping[int, WorkerOutcome]) -> str:

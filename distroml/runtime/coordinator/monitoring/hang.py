@@ -16,10 +16,10 @@ from collections.abc import Mapping
 from msgspec import Struct
 from msgspec.structs import replace
 
+from distroml.model.jobs.evidence.causes import CauseCode
 from distroml.model.reports import StepTiming, WorkerFact, WorkerPhase
 from distroml.runtime.control.messages import PULSE_S
 
-STANDSTILL = "no rank completed a step"
 NOBODY = "the job hangs"
 """The subject of a hang's reason if no rank is known to be at fault."""
 SILENT_S = 4 * PULSE_S
@@ -52,6 +52,7 @@ class Hang(Struct, frozen=True, kw_only=True):
     """A detected hang and the rank that is blamed for it."""
 
     rank: int
+    code: CauseCode
     description: str
     """A phrase that follows the worker's name, such as ``has been stopped for 2.0 s``."""
     since_s: float
@@ -143,7 +144,7 @@ def find_mute(ranks: Mapping[int, WorkerFact], settings: HangSettings) -> Hang |
         return None
     rank = max(mute, key=lambda candidate: (mute[candidate], -candidate))
     description = f"hangs: it was silent for {mute[rank]:.1f} s after its agent had started again"
-    return Hang(rank=rank, description=description, since_s=mute[rank])
+    return Hang(rank=rank, code=CauseCode.NOT_ADOPTED, description=description, since_s=mute[rank])
 
 
 def _stopped(ranks: Mapping[int, WorkerFact], settings: HangSettings) -> Hang | None:
@@ -152,7 +153,10 @@ def _stopped(ranks: Mapping[int, WorkerFact], settings: HangSettings) -> Hang | 
         return None
     stopped_s = ranks[worst].stopped_s
     return Hang(
-        rank=worst, description=f"has been stopped for {stopped_s:.1f} s", since_s=stopped_s
+        rank=worst,
+        code=CauseCode.SUSPENDED,
+        description=f"has been stopped for {stopped_s:.1f} s",
+        since_s=stopped_s,
     )
 
 
@@ -167,35 +171,55 @@ def _without_progress(
 def _overdue(ranks: Mapping[int, WorkerFact], still_s: float, settings: HangSettings) -> Hang:
     """Return the hang for a missed deadline, with advice on changing the limit."""
     hang = _to_blame(ranks, still_s)
-    advice = "to change the limit, set hang_limit_s"
-    if settings.limit_s is not None:
-        advice = f"the job's hang_limit_s is {settings.limit_s:.10g}"
-    return replace(hang, description=f"{hang.description}; {advice}")
+    return replace(hang, description=f"{hang.description}; {limit_text(settings.limit_s)}")
+
+
+def standstill_text(still_s: float) -> str:
+    return f"no rank completed a step for {still_s:.1f} s"
+
+
+def limit_text(limit_s: float | None) -> str:
+    """Name a job's ``hang_limit_s``, or advise to set it."""
+    if limit_s is None:
+        return "to change the limit, set hang_limit_s"
+    return f"the job's hang_limit_s is {limit_s:.10g}"
 
 
 def _to_blame(ranks: Mapping[int, WorkerFact], still_s: float) -> Hang:
-    description = f"hangs: {STANDSTILL} for {still_s:.1f} s"
+    description = f"hangs: {standstill_text(still_s)}"
     silent = [rank for rank, fact in ranks.items() if fact.silent_s >= SILENT_S]
     if silent:
         rank = max(silent, key=lambda candidate: (ranks[candidate].silent_s, -candidate))
         return Hang(
             rank=rank,
+            code=CauseCode.UNRESPONSIVE,
             description=f"{description}, and it was silent for {ranks[rank].silent_s:.1f} s",
             since_s=still_s,
         )
     busy = [rank for rank, fact in ranks.items() if fact.waiting_s <= 0]
-    unknown = f"{NOBODY}: {STANDSTILL} for {still_s:.1f} s"
+    unknown = f"{NOBODY}: {standstill_text(still_s)}"
     # A script's collectives are not seen.
     if len(busy) > 1 and (ranks[busy[0]].program_pid or len(busy) == len(ranks)):
         rank = min(busy, key=lambda candidate: (ranks[candidate].step, candidate))
-        return Hang(rank=rank, description=unknown, since_s=still_s, is_guess=True)
+        return Hang(
+            rank=rank,
+            code=CauseCode.STANDSTILL,
+            description=unknown,
+            since_s=still_s,
+            is_guess=True,
+        )
     if busy:
         return Hang(
             rank=min(busy),
+            code=CauseCode.NOT_WAITING,
             description=f"{description}, and it was not waiting for the others",
             since_s=still_s,
         )
     last = min(ranks, key=lambda candidate: (ranks[candidate].waiting_s, candidate))
     return Hang(
-        rank=last, description=f"{unknown}, and all ranks waited", since_s=still_s, is_guess=True
+        rank=last,
+        code=CauseCode.STANDSTILL,
+        description=f"{unknown}, and all ranks waited",
+        since_s=still_s,
+        is_guess=True,
     )

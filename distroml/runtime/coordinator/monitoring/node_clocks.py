@@ -44,7 +44,8 @@ def on_our_clock(fact: WorkerFact, behind_s: float) -> WorkerFact:
     return replace(
         fact,
         script=script and replace(script, raised=raised_later(script.raised)),
-        program_end=end and replace(end, at=end.at + behind_s, ending=ending),
+        program_end=end
+        and replace(end, at=end.at + behind_s, ending=ending, stepped_at=later(end.stepped_at)),
         started_at=fact.started_at + behind_s,
         step_at=fact.step_at + behind_s,
         parked_at=later(fact.parked_at),

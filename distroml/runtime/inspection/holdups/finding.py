@@ -24,7 +24,8 @@ from distroml.model.jobs.evidence.stacks import (
     Stacks,
     Standing,
 )
-from distroml.runtime.inspection.holdups.standings import TIMED_OUT, standing_from
+from distroml.runtime.accelerators.health.device_errors import TIMED_OUT
+from distroml.runtime.inspection.holdups.standings import standing_from
 from distroml.runtime.inspection.probing import STOPPED
 
 MAX_PLACES: Final = 5

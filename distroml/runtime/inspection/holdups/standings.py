@@ -25,15 +25,9 @@ from distroml.model.jobs.evidence.stacks import (
     Standing,
 )
 from distroml.model.reports import WorkerFact, WorkerPhase, is_peer_connection_error
+from distroml.runtime.accelerators.health.device_errors import TIMED_OUT
 from distroml.runtime.inspection.dumps import MAX_TEXT_CHARS, own_files, parsed
 from distroml.runtime.inspection.probing import STOPPED, Dump
-
-TIMED_OUT: Final = re.compile(
-    r"Timed out waiting \d+ms for|collective operation timeout|failed to pass monitoredBarrier"
-    r"|wait timeout after \d+ms|Timed out after \d+ seconds waiting for clients|Socket Timeout"
-    r"|Operation timed out!"
-)
-"""The errors with which Gloo, NCCL's watchdog and torch's store give up waiting for other ranks."""
 
 AT_ONCE_S: Final = 2.0
 """The time from entering a collective to the exit within which a rank has not waited in it."""

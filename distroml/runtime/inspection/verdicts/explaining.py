@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from distroml.model import Incident, Job
 from distroml.model.jobs.accounting.timelines import nodes_in
+from distroml.model.jobs.evidence.sentences import with_code
 from distroml.model.nodes.names import in_users_words
 from distroml.runtime.inspection.verdicts import hangs, hosts, warnings
 from distroml.runtime.inspection.verdicts.ends import choosing as ends
@@ -17,10 +18,6 @@ _EXPLAINERS = (warnings.explain, hosts.explain, hangs.explain, ends.explain)
 """The functions that may have a verdict on an incident. The first that has one counts."""
 _NO_SPARE = re.compile(r"\(([^()]*no spare to replace it)\)")
 """The coordinator's remark on a faulty GPU, beside which a rank may fail with any error."""
-_BREAK_CONNECTIONS = (
-    *(VerdictKind.EXCEPTION, VerdictKind.EXIT, VerdictKind.KILLED, VerdictKind.OUT_OF_MEMORY),
-    *(VerdictKind.DISK_FULL, VerdictKind.CRASH, VerdictKind.DEVICE, VerdictKind.HOST_LOST),
-)
 
 
 def verdict_on(job: Job, incident: Incident, launcher_host: str = "") -> Verdict:
@@ -34,6 +31,7 @@ def verdict_on(job: Job, incident: Incident, launcher_host: str = "") -> Verdict
 
 def explain(incident: Incident, setting: Setting) -> Verdict:
     """Return the verdict on an incident. If no evidence says more, it restates the incident's reason."""
+    incident = replace(incident, cause=with_code(incident.cause))
     verdicts = (explainer(incident, setting) for explainer in _EXPLAINERS)
     verdict = next(filter(None, verdicts), None) or hosts.restated(incident, setting)
     if verdict.kind is not VerdictKind.OTHER and (lack := _NO_SPARE.search(incident.reason)):
@@ -44,6 +42,4 @@ def explain(incident: Incident, setting: Setting) -> Verdict:
     clues = incident.cause.clues
     if clues is None or verdict.echoes or not (verdict.ranks or verdict.hosts):
         return verdict
-    # The failure is recorded without waiting for the others, whose errors may follow it.
-    others = setting.nodes.keys() - {*clues.others} if verdict.kind in _BREAK_CONNECTIONS else ()
-    return replace(verdict, echoes=tuple(sorted({*clues.echoes, *others} - {*verdict.ranks})))
+    return replace(verdict, echoes=tuple(sorted({*clues.echoes} - {*verdict.ranks})))

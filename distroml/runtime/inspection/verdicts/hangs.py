@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
 from typing import Final
 
@@ -10,6 +9,7 @@ from msgspec.structs import replace
 
 from distroml.common.text.quantities import counted, numbered
 from distroml.model import Cause, FailureKind, Incident
+from distroml.model.jobs.evidence.causes import CAUSES, CauseCode
 from distroml.model.jobs.evidence.stacks import (
     Activity,
     Collective,
@@ -21,20 +21,18 @@ from distroml.model.jobs.evidence.stacks import (
     Stacks,
     Standing,
 )
-from distroml.runtime.coordinator.monitoring.hang import STANDSTILL
-from distroml.runtime.inspection.holdups.amending import WAITED_IN_VAIN
+from distroml.runtime.accelerators.health.device_errors import TIMED_OUT
 from distroml.runtime.inspection.holdups.finding import WAITING, holdup_in
-from distroml.runtime.inspection.holdups.standings import TIMED_OUT
 from distroml.runtime.inspection.verdicts.verdict import Setting, Verdict, VerdictKind
 
 MAX_FRAME_CHARS: Final = 78
-_STILL: Final = re.compile(rf"{STANDSTILL} for ([\d.]+) s")
-_PROOFS: Final = {
-    "has been stopped": "is suspended, by a signal or a debugger",
-    "it was silent": "hangs, and its process does not respond",
-    "it was not waiting": "hangs outside of any collective",
+_PROOFS: Final[dict[CauseCode | None, str]] = {
+    CauseCode.SUSPENDED: "is suspended, by a signal or a debugger",
+    CauseCode.UNRESPONSIVE: "hangs, and its process does not respond",
+    CauseCode.NOT_ADOPTED: "hangs, and its process does not respond",
+    CauseCode.NOT_WAITING: "hangs outside of any collective",
 }
-"""The words of the coordinator's reasons that rest on more than a guess, and what they mean."""
+"""The causes whose rank is more than a guess, and what they say about it."""
 _SOME_COLLECTIVE: Final = "a collective"
 _SAME_CALLS: Final = "All ranks of a group must call the same collectives in the same order"
 _SAME_BATCHES: Final = "give all ranks the same number of batches"
@@ -43,21 +41,21 @@ _SAME_BATCHES: Final = "give all ranks the same number of batches"
 def explain(incident: Incident, setting: Setting) -> Verdict | None:
     """Return the verdict on a hang or on a collective that others have left for good, or None for any other incident."""
     cause = incident.cause
-    error, stacks = cause.error or "", cause.stacks or Stacks()
+    stacks = cause.stacks or Stacks()
     if cause.kind is not FailureKind.HANG and not (
         cause.kind is FailureKind.EXIT and stacks.holdup
     ):
         return None
     holdup = stacks.holdup or _of_stacks_alone(stacks, cause)
     verdict = verdict_from(holdup, setting)
-    proof = next((meaning for words, meaning in _PROOFS.items() if words in error), "")
+    proof = _PROOFS.get(cause.code)
     if not holdup.ranks and cause.rank is not None and proof:
         summary, advice = f"{setting.who([cause.rank])} {proof}", "Look at that rank's last output."
         verdict = setting.verdict(VerdictKind.HANG, [cause.rank], summary, verdict.evidence, advice)
-    elif not holdup.ranks and cause.rank is not None and WAITED_IN_VAIN in error:
+    elif not holdup.ranks and cause.rank is not None and cause.code is CauseCode.TIMEOUT:
         summary = f"{setting.who([cause.rank])} kept the others waiting until they timed out"
         verdict = setting.verdict(VerdictKind.HANG, [cause.rank], summary, verdict.evidence)
-    trigger, remedy = _ending(error, setting)
+    trigger, remedy = _ending(cause, setting)
     may_be_slow = holdup.kind in (HoldupKind.NOBODY_WAITS, HoldupKind.TOO_LATE) or (
         holdup.kind is HoldupKind.LATE
         and holdup.places[0].standing.state is not ProcessState.STOPPED
@@ -88,16 +86,17 @@ def _of_stacks_alone(stacks: Stacks, cause: Cause) -> Holdup:
     return holdup
 
 
-def _ending(error: str, setting: Setting) -> tuple[list[str], str]:
+def _ending(cause: Cause, setting: Setting) -> tuple[list[str], str]:
     """Return the evidence on what has ended a hang, and the advice in case the ranks were only slow."""
+    error = cause.error or ""
     if timeout := TIMED_OUT.search(error):
-        remedy = "If it only needs longer, raise the timeout of init_process_group."
+        remedy = CAUSES[CauseCode.TIMEOUT].advice
         return ["The script's timeout has ended the wait:", f"  {error[timeout.start() :]}"], remedy
-    if still := _STILL.search(error):
+    if still_s := cause.moment and cause.moment.still_s:
         option = "--hang-limit" if setting.is_launched else "hang_limit_s"
         verb = "raise" if setting.spec.hang_limit_s is not None else "set"
         remedy = f"If such a pause is normal, {verb} {option}."
-        return [f"No rank has completed a step for {float(still[1]):.0f} s."], remedy
+        return [f"No rank has completed a step for {still_s:.0f} s."], remedy
     return [], ""
 
 

@@ -6,34 +6,35 @@ from msgspec.structs import replace
 
 from distroml.common.text.quantities import numbered
 from distroml.model import FailureKind, Incident
+from distroml.model.jobs.evidence.causes import CAUSES, CauseCode
+from distroml.model.jobs.evidence.sentences import HOST_LEAVES
 from distroml.model.nodes.names import in_users_words
-from distroml.model.reports import GROWS, HOST_LEAVES, STARTS_AGAIN
 from distroml.runtime.inspection.verdicts.verdict import Setting, Verdict, VerdictKind
 
 
 def explain(incident: Incident, setting: Setting) -> Verdict | None:
     """Return the verdict on an incident of a whole host, or None for any other."""
     cause, error = incident.cause, incident.cause.error or ""
-    if error.startswith(GROWS):
+    if cause.code is CauseCode.GROWS:
         return replace(restated(incident, setting), kind=VerdictKind.PLANNED, ranks=(), hosts=())
-    if error == STARTS_AGAIN:
+    if cause.code is CauseCode.SETUP_REPEATED:
         return setting.verdict(VerdictKind.PLANNED, [], error)
     if cause.node is None:
         return None
     host = setting.host(cause.node)
     ranks = [rank for rank, node in setting.nodes.items() if node == cause.node]
     who = f"host {host}" + (f", with {numbered('rank', ranks)}," if ranks else "")
-    if error == HOST_LEAVES:
+    if cause.code is CauseCode.HOST_LEAVES:
         verdict = setting.verdict(VerdictKind.PLANNED, ranks, f"{who} left: {HOST_LEAVES}")
     elif cause.kind is FailureKind.NODE_LEFT:
         verdict = setting.verdict(VerdictKind.PLANNED, ranks, f"{who} {error}")
-    elif cause.kind is FailureKind.NODE_LOST and error.startswith("lost"):
+    elif cause.kind is FailureKind.NODE_LOST and cause.code is CauseCode.HOST_LOST:
         verdict = setting.verdict(
             VerdictKind.HOST_LOST,
             ranks,
             f"{who} was {error}",
             ["From here, a host that is down looks the same as one that is cut off."],
-            "Look at that host's kernel log and network, and at your scheduler's record of it.",
+            CAUSES[CauseCode.HOST_LOST].advice,
         )
     elif cause.kind is FailureKind.NODE_RESTARTED:
         verdict = setting.verdict(VerdictKind.HOST_LOST, ranks, f"{who} {error}")

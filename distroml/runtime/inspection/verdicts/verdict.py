@@ -55,7 +55,7 @@ class Verdict(Struct, frozen=True, kw_only=True):
     echoes: Annotated[
         tuple[int, ...],
         Meta(
-            description="ranks whose connection errors and timeouts, if they have any, only follow from this failure"
+            description="ranks whose connection errors and timeouts were seen, and only follow from this failure"
         ),
     ] = ()
 

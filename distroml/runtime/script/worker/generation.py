@@ -16,20 +16,22 @@ from distroml.common.host.memory.oom_kills import OomKills
 from distroml.common.host.process_tree import state_of
 from distroml.errors import InvalidSpec
 from distroml.model.datasets.task_jobs import is_dataset_job
-from distroml.model.layout.script_facts import Handover, ScriptFact
-from distroml.model.reports import (
+from distroml.model.jobs.evidence.causes import CauseCode
+from distroml.model.jobs.evidence.sentences import (
     AGAIN,
     GIVEN_UP,
-    GIVES_WAY,
     HOST_LEAVES,
-    MISCONFIGURED_EXIT,
     NO_SAVE_YET,
-    STARTS_AGAIN,
     STEPS_ASIDE,
     STORE_OUTDATED,
+)
+from distroml.model.layout.script_facts import Handover, ScriptFact
+from distroml.model.reports import (
+    MISCONFIGURED_EXIT,
     ProgramEnd,
     WorkerOutcome,
     WorkerPhase,
+    has_lost_child,
     is_peer_connection_error,
 )
 from distroml.runtime.accelerators.health.device_errors import device_error_in, network_error_in
@@ -136,6 +138,7 @@ class Membership:
         )
         if before is not None:
             self.progress.save_times = before.progress.save_times
+            self.progress.appended = before.progress.appended
         self._outlook: RecoveryEvidence = (
             before._outlook if before else RecoveryEvidence(self._manager.folder)
         )
@@ -505,7 +508,7 @@ class Membership:
             if self._witness is not None:
                 self._witness.poll(observer.pids, standby.pids, self.progress.step)
                 raised = None if self._is_on_trial else self._witness.leaving()
-                script = replace(script, raised=raised)
+                script = replace(script, raised=raised, has_returned=self._witness.has_returned)
             if (launcher := self._manager.launcher) is not None:
                 for text in self._outlook.take_warnings(program):
                     launcher.warn(text)
@@ -591,29 +594,36 @@ class Membership:
         if self._witness is not None:
             end = replace(end, ending=self._witness.ending(end, self._join.rank, output, native))
         self._poll(observer)
+        if (stepped_s := self.progress.last_step_s) is not None:
+            end = replace(end, stepped_at=host_time() - (time.monotonic() - stepped_s))
         error = (end.error or end.last_line or f"exit code {exit_code}") if exit_code > 0 else ""
         refusal = self._survival.give_up_rehearsals()
         if not refusal and self._is_on_trial:
             refusal = self._context.warm.give_up_if_failed(program, exit_code, error)
         if refusal:  # the script is not at fault
-            end, exit_code, error = replace(end, error=STEPS_ASIDE + refusal), 0, ""
-        elif end.error == STARTS_AGAIN:
+            end = replace(end, error=STEPS_ASIDE + refusal, code=CauseCode.WARM_FAILED)
+        if end.code in (CauseCode.WARM_FAILED, CauseCode.SETUP_REPEATED):
             exit_code, error = 0, ""
         if reason := self._survival.kill_if_restart_needed(error):
-            end = replace(end, error=_given_up(reason).error)
+            end = replace(end, error=GIVEN_UP + reason, code=CauseCode.IN_PLACE_FAILED)
         elif self._manager.await_shutdown():
-            end = replace(end, error=HOST_LEAVES)
+            end = replace(end, error=HOST_LEAVES, code=CauseCode.HOST_LEAVES)
         elif self._has_outdated_store:
-            end = replace(end, error=STORE_OUTDATED)
+            end = replace(end, error=STORE_OUTDATED, code=CauseCode.STORE_OUTDATED)
         self._kill()
         if exit_code > 0:
             by_itself = not (is_peer_connection_error(end.error) or network_error_in(end.error))
-            if by_itself and not (reason or device_error_in(end.error) or GIVES_WAY in end.error):
+            by_itself &= not has_lost_child(end)
+            is_excused = (
+                reason or device_error_in(end.error) or end.code is CauseCode.STATE_UNUSABLE
+            )
+            if by_itself and not is_excused:
                 self._note_failure(error)
                 if self._manager.launcher and self._manager.last_start.lacked_save:
-                    end = replace(end, error=NO_SAVE_YET)
+                    end = replace(end, error=NO_SAVE_YET, code=CauseCode.NO_SAVE_YET)
                 elif self._manager.last_start.is_again and self._can_go_further_back(program):
-                    end = replace(end, error=AGAIN + error)  # or the job would end for it
+                    # Its error must differ from the last one, or the job would end for it.
+                    end = replace(end, error=AGAIN + error, code=CauseCode.OWN_ERROR_AGAIN)
             waiting = self._while_committing if self._may_end_the_job(exit_code) else None
             self._manager.folder.leave_failed(by_itself=by_itself, waiting=waiting)
         elif self._may_end_the_job(exit_code):
@@ -722,7 +732,5 @@ class Membership:
 
 def _given_up(reason: str) -> ProgramEnd:
     return ProgramEnd(
-        exit_code=1,
-        at=host_time(),
-        error=GIVEN_UP + reason,
+        exit_code=1, at=host_time(), error=GIVEN_UP + reason, code=CauseCode.IN_PLACE_FAILED
     )

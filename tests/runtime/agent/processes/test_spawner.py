@@ -77,7 +77,7 @@ async def adopt(tmp_path, monkeypatch):
 async def test_fields_that_are_for_nodes_are_kept_from_an_older_forkserver(
     adopt, tmp_path, monkeypatch, level
 ):
-    assert levels.NEWEST == 18, "raise WORKER_LEVEL if workers may act on a field of the new level"
+    assert levels.NEWEST == 19, "raise WORKER_LEVEL if workers may act on a field of the new level"
     # Level 5 is for nodes.
     monkeypatch.setattr("distroml.runtime.agent.processes.spawner.WORKER_LEVEL", 4)
     ears, pids = await adopt(OF_A_LEVEL.format(level=level))

@@ -9,9 +9,10 @@ from msgspec.structs import replace
 
 from distroml.model import FailureKind, JobStatus, NodeStatus
 from distroml.model import commands as c
+from distroml.model.jobs.evidence.sentences import GIVEN_UP, STEPS_ASIDE
 from distroml.model.jobs.incidents import Attempt
 from distroml.model.layout.script_facts import ScriptFact
-from distroml.model.reports import GIVEN_UP, STEPS_ASIDE, Marks, ProgramEnd, WorkerPhase
+from distroml.model.reports import Marks, ProgramEnd, WorkerPhase
 from distroml.runtime.agent.assignment import next_join
 from distroml.runtime.coordinator.monitoring.facts import RestartPolicy
 from distroml.runtime.coordinator.monitoring.failure_detector import Health

@@ -6,9 +6,10 @@ from msgspec.structs import replace
 from distroml.model import JobStatus
 from distroml.model.commands.gpu_health import Finding, ReportGpu
 from distroml.model.commands.gpus import RegisterGpus
+from distroml.model.jobs.evidence.sentences import STORE_OUTDATED
 from distroml.model.layout.script_facts import ScriptFact, StoredSave
 from distroml.model.nodes.gpus import GpuDevice, GpuState
-from distroml.model.reports import STORE_OUTDATED, ProgramEnd, WorkerPhase
+from distroml.model.reports import ProgramEnd, WorkerPhase
 from distroml.runtime.coordinator.monitoring.facts import RestartPolicy
 from distroml.runtime.coordinator.monitoring.failure_detector import Health
 from distroml.spec import Resources

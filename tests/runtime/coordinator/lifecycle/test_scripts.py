@@ -4,8 +4,9 @@ import pytest
 
 from distroml.model import ENDURANCE_S, Cause, FailureKind
 from distroml.model import commands as c
+from distroml.model.jobs.evidence.causes import CauseCode
 from distroml.runtime.coordinator.lifecycle.scripts import hang_limits
-from distroml.runtime.coordinator.monitoring.hang import STANDSTILL, HangSettings
+from distroml.runtime.coordinator.monitoring.hang import HangSettings
 from tests.builders import Log, fail, form, members, running
 
 
@@ -33,5 +34,5 @@ def test_after_each_hang_a_script_may_wait_longer_up_to_the_ceiling():
     for generation in range(1, 5):
         settings = hang_limits(log.state.jobs["job-1"], HangSettings())
         limits_s.append(settings.script_floors * settings.floor_s)
-        restarted(log, generation, cause=Cause(kind=FailureKind.HANG, error=STANDSTILL))
+        restarted(log, generation, cause=Cause(kind=FailureKind.HANG, code=CauseCode.STANDSTILL))
     assert limits_s == [30, 120, 480, 600]

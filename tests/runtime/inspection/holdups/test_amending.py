@@ -7,9 +7,10 @@ from msgspec.structs import replace
 
 from distroml.model import Cause, Culprit, FailureKind, Incident
 from distroml.model.commands import FailGeneration
+from distroml.model.jobs.evidence.causes import CauseCode
 from distroml.model.jobs.evidence.clues import Clues
+from distroml.model.jobs.evidence.sentences import LEFT_EARLY, with_code
 from distroml.model.jobs.evidence.stacks import MAIN_THREAD, Stack, Stacks
-from distroml.model.reports import LEFT_EARLY
 from distroml.runtime.inspection.holdups.amending import amended, may_be_hang
 from distroml.runtime.inspection.verdicts.explaining import explain
 from tests.runtime.inspection.holdups.scenes import (
@@ -26,7 +27,7 @@ from tests.runtime.inspection.holdups.scenes import (
 
 STILL = "no rank completed a step for 21.5 s"
 LIMIT = "; the job's hang_limit_s is 20"
-SCRIPT = SimpleNamespace(spec=SimpleNamespace(script="train.py"))
+SCRIPT = SimpleNamespace(spec=SimpleNamespace(script="train.py", hang_limit_s=20))
 WATCHDOG = "[Rank 0] Watchdog caught collective operation timeout: WorkNCCL(SeqNum=11)"
 
 
@@ -34,7 +35,7 @@ def command(cause, reason=None):
     return FailGeneration(
         job_id="j",
         generation=1,
-        cause=cause,
+        cause=with_code(cause),
         collateral=(),
         culprits=(Culprit("h0", 1),),
         observed_at=0.0,
@@ -60,7 +61,8 @@ def verdict_on(failure, stacks):
 def outcome(failure, *ranks):
     assert may_be_hang(SCRIPT, failure)
     holdup = holdup_of(*ranks)
-    failure = amended(failure, holdup, setting(len(ranks)).nodes)
+    text = failure.reason.removeprefix("generation 1: ").removesuffix(" (after 0 of 0 restarts)")
+    failure = amended(SCRIPT, failure, text, holdup, setting(len(ranks)).nodes)
     return failure and (failure, verdict_on(failure, Stacks(holdup=holdup)))
 
 
@@ -123,6 +125,8 @@ def test_an_error_stays_what_it_is_if_all_had_come_or_nothing_timed_out():
     assert outcome(error_of_rank_0(CLOSED), failed(CLOSED), reading()) is None
     own = error_of_rank_0("RuntimeError: DataLoader timed out after 5 seconds")
     assert not may_be_hang(SCRIPT, replace(own, cause=replace(own.cause, clues=Clues())))
+    excused = error_of_rank_0(TIMEOUT, code=CauseCode.HOST_SILENT)
+    assert not may_be_hang(SCRIPT, excused)
 
 
 def test_a_rank_that_has_finished_is_blamed_only_if_another_waits_for_it():

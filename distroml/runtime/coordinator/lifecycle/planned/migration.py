@@ -28,9 +28,11 @@ from msgspec.structs import replace
 
 from distroml.model import Cause, FailureKind, Member
 from distroml.model.commands import VacateGeneration
+from distroml.model.jobs.evidence.causes import CauseCode
+from distroml.model.jobs.evidence.sentences import GROWS
 from distroml.model.layout.kept_state import state_for
 from distroml.model.layout.script_facts import Recovery, Resumption, ScriptFact
-from distroml.model.reports import GROWS, WorkerFact, WorkerOutcome, WorkerPhase
+from distroml.model.reports import WorkerFact, WorkerOutcome, WorkerPhase
 from distroml.runtime.coordinator.checkpoints import carrying
 from distroml.runtime.coordinator.checkpoints.progress import Progress
 from distroml.runtime.coordinator.decisions import Decision, RunView, Turn
@@ -254,7 +256,7 @@ def end_when_vacated(
         m.node for m in run.generation.members
     ):
         return fail_generation(
-            turn, run, _without_blame(turn, run, _growth(turn, run) or GROWS), []
+            turn, run, _without_blame(turn, run, _growth(turn, run) or GROWS, CauseCode.GROWS), []
         )
     if run.job.spec.script is not None:
         reason = f"{_left(turn, run)}; its script starts again elsewhere"
@@ -310,7 +312,9 @@ def _grow(turn: Turn, run: RunView) -> list[Decision]:
     if all(script.recovery is Recovery.SURVIVORS for script in scripts):
         has_state = all(fact.marks.stepped_at is not None for fact in facts)
         return (
-            fail_generation(turn, run, _without_blame(turn, run, reason), []) if has_state else []
+            fail_generation(turn, run, _without_blame(turn, run, reason, CauseCode.GROWS), [])
+            if has_state
+            else []
         )
     if any(_ignores_saves(script, job.spec.on_restart) for script in scripts):
         return []
@@ -334,10 +338,12 @@ def _growth(turn: Turn, run: RunView) -> str:
     )
 
 
-def _without_blame(turn: Turn, run: RunView, reason: str) -> Blame:
+def _without_blame(
+    turn: Turn, run: RunView, reason: str, code: CauseCode = CauseCode.OTHER
+) -> Blame:
     """Return a verdict that ends a generation, as in order to grow. It blames nobody, so all workers stay."""
     return Blame(
-        cause=Cause(kind=FailureKind.NODE_LEFT, error=reason),
+        cause=Cause(kind=FailureKind.NODE_LEFT, error=reason, code=code),
         collateral=tuple(member.rank for member in run.generation.members),
         culprits=(),
         observed_at=turn.now.wall_s,

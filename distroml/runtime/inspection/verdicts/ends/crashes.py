@@ -71,7 +71,7 @@ def crash(end: End) -> Verdict | None:
         evidence.append(f"The last message of native code{may_be_older}: {message}")
     if frames:
         evidence[:0] = quoted(frames)
-    elif end.clues.ending is not None:
+    elif end.clues.ending is not None and not end.ending.is_at_exit:
         evidence.append(
             "No Python line is known: the thread ran no Python, or the script handles this signal itself."
         )

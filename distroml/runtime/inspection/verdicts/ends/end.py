@@ -11,7 +11,8 @@ from distroml.common.text.quantities import numbered
 from distroml.model import Cause
 from distroml.model.jobs.evidence.clues import Clues
 from distroml.model.jobs.evidence.ends import EndEvidence
-from distroml.model.reports import AGAIN, fatal_signal, killed_loader_worker
+from distroml.model.jobs.evidence.sentences import AGAIN
+from distroml.model.reports import fatal_signal, killed_loader_worker
 from distroml.runtime.inspection.verdicts.ends.tracebacks import (
     Error,
     Frame,

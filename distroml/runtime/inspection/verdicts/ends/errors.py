@@ -5,7 +5,8 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from distroml.model.reports import AGAIN, LEFT_EARLY, MISCONFIGURED_EXIT
+from distroml.model.jobs.evidence.causes import CAUSES, CauseCode
+from distroml.model.reports import MISCONFIGURED_EXIT
 from distroml.runtime.inspection.verdicts.ends.end import MAX_QUOTED_CHARACTERS, End
 from distroml.runtime.inspection.verdicts.ends.tracebacks import Error, brief, own_place, quoted
 from distroml.runtime.inspection.verdicts.verdict import Verdict, VerdictKind
@@ -56,7 +57,7 @@ def exception(end: End) -> Verdict | None:
         evidence.append(
             f"Because of that error, sys.exit({code}) was called{own_place(end.exit_frames)}."
         )
-    if (end.cause.error or "").startswith(AGAIN):
+    if end.cause.code is CauseCode.OWN_ERROR_AGAIN:
         evidence.append("The same error came before the last restart.")
     advice = _advice(end, last)
     return end.verdict(VerdictKind.EXCEPTION, summary, evidence, advice, is_shared=True)
@@ -75,15 +76,14 @@ def _advice(end: End, error: Error) -> str:
 
 def early_exit(end: End) -> Verdict | None:
     """Return the verdict on a rank that exited with code 0 while the others needed it, or None."""
-    if end.cause.error != LEFT_EARLY:
+    if end.cause.code is not CauseCode.LEFT_EARLY:
         return None
     where = own_place(end.exit_frames)
     return end.verdict(
         VerdictKind.EXIT,
         f"{end.who} exited with code 0{where} while the other ranks still needed it",
         quoted(end.exit_frames),
-        "All ranks must take part in every collective. Look for an exit, return or break that only some ranks "
-        "reach, or for ranks with different numbers of batches.",
+        CAUSES[CauseCode.LEFT_EARLY].advice,
     )
 
 

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from distroml.common.text.quantities import numbered
 from distroml.model import FailureKind
+from distroml.model.jobs.evidence.causes import CAUSES, CauseCode
 from distroml.model.reports import is_peer_connection_error
 from distroml.runtime.accelerators.health.device_errors import device_error_in, network_error_in
 from distroml.runtime.inspection.verdicts.ends.end import MAX_QUOTED_CHARACTERS, End
@@ -40,7 +41,7 @@ def device(end: End) -> Verdict | None:
     indices = [gpu.index for gpu in cause.gpus if gpu.node == node]
     gpu = f"GPU {indices[0]}" if len(indices) == 1 else "a GPU"
     evidence, has_passed = end.quotation(), cause.kind is not FailureKind.GPU
-    advice = "Look for Xid errors in that host's kernel log (dmesg), and at nvidia-smi."
+    advice = CAUSES[CauseCode.DEVICE].advice
     if cause.gpu_finding:
         evidence.insert(0, f"The probe found: {cause.gpu_finding.rstrip('.')}.")
         if has_passed:
@@ -96,7 +97,7 @@ def link(end: End) -> Verdict | None:
         (),
         f"{who} {what}; the evidence does not decide which rank, host or link is at fault",
         evidence,
-        "Check the network between the hosts, and their kernel logs."
+        CAUSES[CauseCode.NETWORK].advice
         if len({*end.setting.nodes.values()}) > 1
         else "Check that all ranks reach the same collectives in time, and that none leaves its process group early.",
     )  # fmt: skip

@@ -6,7 +6,7 @@ import pickle
 from typing import Any, NoReturn, TypeVar
 
 from distroml.errors import DistroMLError
-from distroml.model.reports import GIVES_WAY
+from distroml.model.jobs.evidence.sentences import GIVES_WAY
 from distroml.runtime.script.inside import log
 from distroml.runtime.script.inside.controller import resuming, saved_state
 from distroml.runtime.script.inside.controller.resuming import OwnSave, Place

@@ -12,7 +12,7 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from distroml.errors import DistroMLError
-from distroml.model.reports import GIVES_WAY
+from distroml.model.jobs.evidence.sentences import GIVES_WAY
 from distroml.runtime.script.inside import log
 from distroml.runtime.script.inside.controller import resuming
 from distroml.runtime.script.inside.controller.resuming import OwnSave, Place

@@ -11,7 +11,6 @@ from typing import Final
 
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.script.inside import log
-from distroml.runtime.script.inside.groups import timeouts
 from distroml.runtime.script.inside.restore.replay.collectives.peers import Peers
 from distroml.runtime.script.inside.restore.replay.loop import RANKS_DIFFER, REPLAY_DIFFERS
 from distroml.runtime.script.inside.restore.replay.session import session
@@ -197,7 +196,7 @@ class SnapshotsInReplay(Training):
             self._has_given_up = True
             self.verifier.end()
             self.abort(str(error))
-            if timeouts.is_timeout(str(error)):
+            if self._snapshots.network.has_timed_out:
                 self._reports.obstacle("a rank has not come within the script's timeout")
 
     def _why_suspect(self, known: Notes, loader: Loader | None) -> str:

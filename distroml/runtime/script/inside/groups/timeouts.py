@@ -16,7 +16,6 @@ from distroml.runtime.script.inside.injected.line import LAUNCHER, SILENCE
 from distroml.runtime.training.communication.threads import enter_device
 
 POLL_S: Final = 0.2
-_TIMED_OUT: Final = "Timed out waiting"
 
 
 class Watchdog:
@@ -61,10 +60,6 @@ def was_host_silent(since_s: float) -> bool:
         return False
 
 
-def is_timeout(error: str) -> bool:
-    return error.startswith(_TIMED_OUT)
-
-
 def timed_out(timeout_s: float, awaited: str) -> str:
     """Describe a wait that has expired. It begins as Gloo's message does, so that the failure is judged the same."""
-    return f"{_TIMED_OUT} {1000 * timeout_s:.0f}ms for recv operation: not all ranks have come to {awaited}"
+    return f"Timed out waiting {1000 * timeout_s:.0f}ms for recv operation: not all ranks have come to {awaited}"

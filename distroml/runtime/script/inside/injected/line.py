@@ -115,7 +115,7 @@ FILE_CLOCK = 5
 _OF_STEPS = frozenset(
     (
         *("Stepped", "Trains", "Counted", "Logged", "Checked", "Paced", "Raises", "WriteFailed"),
-        *("SaveBegins", "SaveEnds", "Saved", "Declared", "Loaded"),
+        *("SaveBegins", "SaveEnds", "Saved", "Declared", "Loaded", "Returned"),
     )
 )
 """The messages that would be false in a step that is discarded."""

@@ -14,7 +14,7 @@ import sys
 import time
 
 from . import callers, launchers
-from .evidence import collectives, crashes, exceptions, stacks
+from .evidence import appends, collectives, crashes, exceptions, stacks
 from .hooks import switches, table
 from .hooks.imports import Imports
 from .hooks.table import RENDEZVOUS, SAVES, STEPS
@@ -320,6 +320,8 @@ class Rank:
         undo.
         """
         self._boundaries.begin_journal()
+        if LAUNCHER in os.environ:
+            appends.watch(self._line)
         generation = os.environ.get(FROM_MEMORY)
         if generation and table.UNDO.is_on:  # before the next guard, which empties files
             self._record_changes(int(generation)).begin_setup()

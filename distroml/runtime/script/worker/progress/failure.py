@@ -10,6 +10,7 @@ import signal
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from distroml.model.jobs.evidence.sentences import code_in
 from distroml.model.reports import MISCONFIGURED_EXIT, ProgramEnd
 from distroml.runtime.accelerators.health.device_errors import (
     device_error_in,
@@ -101,6 +102,7 @@ def end_of(
         last_line="" if last_line.startswith("distroml: ") else clip(last_line, MAX_LINE_BYTES),
         exit_code=exit_code,
         at=at,
+        code=code_in(error),
         error=clip(error, MAX_ERROR_BYTES),
         traceback=clip(traceback, MAX_TRACEBACK_BYTES, keep_end=True),
     )

@@ -275,6 +275,19 @@ class Raises(_News, frozen=True):
     """Whether it has reached the top of the script or ended its process group. A mere ``sys.exit`` may be caught."""
 
 
+class Returned(_News, frozen=True):
+    """An interpreter is exiting, and no exception has reached the top of its script."""
+
+    pid: int
+
+
+class Appends(_News, frozen=True):
+    """The script has opened a file to append to it, which ``is_old`` if it was last written before this start."""
+
+    path: str
+    is_old: bool
+
+
 class WriteFailed(_News, frozen=True):
     """A write to this file system has failed just now."""
 
@@ -284,6 +297,8 @@ class WriteFailed(_News, frozen=True):
 News = (
     Started
     | Raises
+    | Returned
+    | Appends
     | WriteFailed
     | Imported
     | Waits

@@ -82,6 +82,7 @@ class Status:
         numerics = progress.numerics(now_s)
         if script is not None:
             script = replace(script, numerics=numerics, pace=progress.warnings.pace)
+            script = replace(script, appended=progress.appended_again)
         position = self.position._replace(
             phase=joining if joins else WorkerPhase.TRAINING,
             step=progress.step,

@@ -22,6 +22,7 @@ from distroml.runtime.script.inside.log import LAST_STEP
 from distroml.runtime.script.worker.progress.metrics import Reading
 from distroml.runtime.script.worker.progress.metrics.pending import PendingValues
 from distroml.runtime.script.worker.progress.pipe import (
+    Appends,
     CaughtUp,
     Checked,
     Counted,
@@ -75,6 +76,9 @@ class ScriptProgress:
         self.step = 0
         self.saves = dict(saves or {})
         self.save_times = SaveTimes()
+        self.appended: set[str] = set()
+        """The files to which any start of the script has appended."""
+        self.appended_again: tuple[str, ...] = ()
         self.resume_step: int | None = None
         """The step from which the script resumed, or None if that is unknown."""
         self.has_loaded = False
@@ -159,6 +163,11 @@ class ScriptProgress:
                     self.last_step_s = at_s
                 case Logged(step=step, name=name, value=value):
                     self._add(Source.LOG, step, {name: value}, now_s)
+                case Appends(path=path, is_old=is_old):
+                    if is_old and path in self.appended and self._restarted:
+                        self.appended_again = (*self.appended_again, path)[:MAX_SAVES]
+                    if len(self.appended) < MAX_NAMES:
+                        self.appended.add(path)
                 case Checked():
                     self.warnings.checked(message, self.step, now_s)
                 case Paced():

@@ -1,7 +1,7 @@
 """Verdicts on exceptions and exits."""
 
 from distroml.model.jobs.evidence.ends import Raised
-from distroml.model.reports import LEFT_EARLY, NO_SAVE_YET
+from distroml.model.jobs.evidence.sentences import LEFT_EARLY, NO_SAVE_YET
 from tests.runtime.inspection.verdicts.ends.incidents import DURING, raised, verdict
 
 

@@ -21,7 +21,7 @@ from typing import Any, NoReturn
 from torch.distributed.algorithms.join import Join
 
 from distroml.errors import DistroMLError
-from distroml.model.reports import GIVES_WAY
+from distroml.model.jobs.evidence.sentences import GIVES_WAY
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.script.inside import controller, log
 from distroml.runtime.script.inside.fronts.loops import sites, starting

@@ -1,4 +1,4 @@
-"""Tells the worker with which exception this process leaves, before its exit handlers run.
+"""Tells the worker with which exception this process leaves, or that it has none, before its exit handlers run.
 
 The other ranks fail as soon as this one closes its connections, and may exit sooner. So the exception is dated when it
 reaches ``destroy_process_group`` or the top of the script, whichever comes first.
@@ -55,8 +55,10 @@ class Reporter:
             ERRORS.observe(module, "destroy_process_group", self._leaves_group)
 
         # The script may have its own sys.excepthook. Whatever that does, one of these comes next.
-        imports.after("threading", lambda module: ERRORS.observe(module, "_shutdown", self._ends))
-        atexit.register(ERRORS.safely, self._ends)
+        imports.after(
+            "threading", lambda module: ERRORS.observe(module, "_shutdown", self._returns)
+        )
+        atexit.register(ERRORS.safely, self._returns)
         ERRORS.observe(os, "_exit", self._ends)
         ERRORS.observe(sys, "exit", self._exits)
         imports.after("torch.distributed.distributed_c10d", watch_group)
@@ -77,6 +79,14 @@ class Reporter:
         error = SystemExit(call.argument(0))
         error.__context__ = sys.exc_info()[1]
         self._report(error, None, is_leaving=False)  # the script may still catch it
+
+    def _returns(self, _: object = None) -> None:
+        """Report how the script has ended, which it has not while one of its threads works on."""
+        self._ends()
+        threads = list(getattr(sys.modules.get("threading"), "_active", {}).values())
+        is_alone = all(thread.daemon or thread.ident == self._main[1] for thread in threads)
+        if is_alone and not (self._has_ended or self._is_held()):
+            self._line.tell("Returned", os.getpid())
 
     def _ends(self, _: object = None) -> None:
         """Report the exception that has reached the top of the script, if there is one."""

@@ -16,7 +16,8 @@ from typing import Any, Final, NoReturn, TypeVar
 import torch
 
 from distroml.errors import DistroMLError
-from distroml.model.reports import GIVES_WAY, MISCONFIGURED_EXIT, REFUSES, STARTS_AGAIN
+from distroml.model.jobs.evidence.sentences import GIVES_WAY, REFUSES, STARTS_AGAIN
+from distroml.model.reports import MISCONFIGURED_EXIT
 from distroml.runtime.checkpoint.kept.format import State as KeptState
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.script.inside import log
@@ -270,7 +271,7 @@ class Training:
             self._has_given_up = True
             self.verifier.end()
             self._snapshots.network.links.abort(str(error))
-            if timeouts.is_timeout(str(error)):
+            if self._snapshots.network.has_timed_out:
                 report(
                     "a rank has kept the others waiting for longer than the script's timeout; "
                     "if it does not hang, raise the timeout of the process groups"

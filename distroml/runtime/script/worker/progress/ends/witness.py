@@ -32,6 +32,7 @@ from distroml.runtime.script.worker.progress.pipe import (
     Meets,
     News,
     Raises,
+    Returned,
     Started,
     Stepped,
     WriteFailed,
@@ -53,7 +54,7 @@ class Witness:
         self._raises: Raises | None = None
         self._raised: Raised | None = None
         self._disk: Disk | None = None
-        self._is_python = program.can_be_fenced
+        self._is_python, self.has_returned = program.can_be_fenced, False
         program.witness = self.hear
 
     def hear(self, message: News) -> None:
@@ -69,6 +70,8 @@ class Witness:
             is_childs_success = message.pid != pid and message.exit_code == 0
             if not (is_childs_success and self._raises):
                 self._raises, self._raised = message, None
+        elif isinstance(message, Returned) and message.pid == pid:
+            self.has_returned = self._raises is None or self._raises.exit_code == 0
         elif isinstance(message, WriteFailed):
             known = self._disk
             if not (known and known.is_full and known.mount == message.disk.mount):
@@ -118,6 +121,7 @@ class Witness:
             disk=self._disk_behind("\n".join((text, *words)), number),
             crash=clip(self._with_sources(crash), MAX_CRASH_BYTES),
             last_words=words,
+            is_at_exit=self.has_returned and end.exit_code < 0,
         )
 
     def _raised_before(self, exit_code: int) -> Raised | None:

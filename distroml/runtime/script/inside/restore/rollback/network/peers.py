@@ -60,7 +60,7 @@ class Network:
         """The most bytes that a node may have to copy or send before its ranks come to a call."""
         self.is_dispensable = False
         """Whether the script continues after a timeout. Its shortest timeout then applies, and else its longest."""
-        self._watchdog = Watchdog()
+        self._watchdog, self.has_timed_out = Watchdog(), False
         hosts = (
             _hosts(rank_info.host, self.team.index(rank_info.rank)) if len(self.ranks) > 1 else []
         )
@@ -77,10 +77,12 @@ class Network:
         given_s = self._meeting.timeouts_s() if self._meeting else torch_compat.group_timeouts_s()
         # Without a process group, the ranks would never wait for each other.
         timeout_s = choose(given_s, default=SLOWEST_TIMEOUT_S)
-        return self._watchdog.limit(
-            timeout_s + self.busy_bytes / SLOWEST_BYTES_PER_S,
-            lambda: self.links.abort(timed_out(timeout_s, "a memory snapshot")),
-        )
+
+        def expire() -> None:
+            self.has_timed_out = True
+            self.links.abort(timed_out(timeout_s, "a memory snapshot"))
+
+        return self._watchdog.limit(timeout_s + self.busy_bytes / SLOWEST_BYTES_PER_S, expire)
 
     def _meet(self, rank_info: RankInfo) -> None:
         """Find the parent through the store of rank 0's worker, and then all other ranks through the tree."""

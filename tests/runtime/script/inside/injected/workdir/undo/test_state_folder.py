@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from distroml.model.reports import MISCONFIGURED_EXIT, REFUSES
+from distroml.model.jobs.evidence.sentences import REFUSES
+from distroml.model.reports import MISCONFIGURED_EXIT
 from distroml.runtime.script.inside.injected import line
 from distroml.runtime.script.inside.injected.workdir.external.state_folder import StateFolder
 from tests.runtime.script.inside.injected.workdir.undo.starts import Run
