@@ -23,19 +23,21 @@ from distroml.errors import ConfigError, DistroMLError, InvalidRequest
 
 CLEANUP_S: Final = 10.0
 """Time allowed for an interrupted drill to save its logs and clean up."""
+SETTINGS: Final = ("DISTROML_HOOKS_OFF", "DISTROML_REHEARSE_AFTER", "DISTROML_SNAPSHOT_EVERY")
+"""The variables of the shell that decide how ``distroml-run`` recovers."""
 
 
 def drill(
     *,
     script: str | None = None,
     workers: int | None = None,
-    steps: int = 10,
+    steps: int | None = None,
     kill_step: int | None = None,
     kill_rank: int = 0,
     lose_node: Switch = False,
-    in_place: Annotated[bool, Parameter(negative="--no-in-place")] = True,
+    in_place: Annotated[bool | None, Parameter(negative="--no-in-place")] = None,
     on_restart: Annotated[str | None, Parameter(allow_leading_hyphen=True)] = None,
-    standby: Switch = False,
+    standby: Annotated[bool | None, Parameter(negative="--no-standby")] = None,
     gpus: Annotated[bool | None, Parameter(negative="--no-gpus")] = None,
     seed: int | None = None,
     env: Repeated = None,
@@ -46,29 +48,29 @@ def drill(
     apply: Switch = False,
     ctx: Ctx,
 ) -> int:
-    """Run a few steps of a program with and without a kill, and compare. Needs no cluster.
+    """Run a distroml-run command on a copy of its folder, with and without a kill, and compare. Needs no cluster.
 
     For a script whose own loop is not protected, it also prints the patch that adds distroml.epochs and
     distroml.batches, and proves it on a copy.
 
     Args:
-        script: the command that each worker runs, as one argument; the same as writing it after --.
+        script: the distroml-run or torchrun command, or that of each rank, as one argument; the same as writing it after --.
         workers: number of ranks; default: that of the command's launcher, else 2.
-        steps: number of optimizer steps in each run.
-        kill_step: the step that the kill interrupts; default: just past the middle.
+        steps: number of optimizer steps in each run; default: 10, or more to pass an epoch, an evaluation and a save.
+        kill_step: the step that the kill interrupts; default: past the middle, and past those three.
         kill_rank: the rank to kill.
-        lose_node: spread the ranks over two nodes, and kill that rank's whole node.
-        in_place: recover in place if the program allows it; distroml-run and submit do so only with --in-place.
+        lose_node: submit to a cluster with the ranks on two nodes, and kill that rank's whole node.
+        in_place: add --in-place; default: only to a command that is not one of distroml-run or torchrun.
         on_restart: arguments that are added once the script has saved something, such as --resume.
-        standby: keep standby processes, as distroml-run and submit do, so that the recovery time excludes imports.
-        gpus: give each rank a GPU; default: if this host has enough.
+        standby: keep standby processes; default: yes, as distroml-run does.
+        gpus: give each rank a GPU; default: as distroml-run or torchrun would, else if this host has enough.
         seed: seed Python, NumPy and torch with this plus the rank, for a program that sets no seed.
         env: NAME=value for the workers, which also get this shell's variables; may be repeated.
         code: directory of which each run gets a copy; default: the current one.
         no_code: run in an empty directory.
         time_limit: timeout for each run.
         logs: directory in which to keep the logs of the runs and nodes, and the patch.
-        apply: write the patch into your files, if it was proved and they have not changed.
+        apply: write the patch into your files, if it has held and they have not changed.
     """
     if script is None:
         raise InvalidRequest("Specify what to drill: 'distroml drill -- python train.py'.")
@@ -83,6 +85,7 @@ def drill(
     )
     request = {
         "document": job.applied_to(None, {}),
+        "variables": {name: os.environ[name] for name in SETTINGS if name in os.environ},
         "steps": steps,
         "kill_step": kill_step,
         "kill_rank": kill_rank,

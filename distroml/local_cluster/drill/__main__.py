@@ -17,99 +17,31 @@ from msgspec.structs import replace
 from distroml.cli import scratch, terminal
 from distroml.cli.context import print_json
 from distroml.cli.main import EXIT_DEFECT, EXIT_INTERRUPTED
-from distroml.client.code.package import Package
 from distroml.client.code.selection import Reason
 from distroml.client.submission import Submission, prepare
 from distroml.common.decoders import decode_json
 from distroml.errors import DistroMLError
-from distroml.local_cluster import LocalCluster
-from distroml.local_cluster.drill import text, verdicts
-from distroml.local_cluster.drill.patch import files, proof
-from distroml.local_cluster.drill.patch.proposal import Proposal, propose
-from distroml.local_cluster.drill.patch.sources import NoPatch
-from distroml.local_cluster.drill.plan import Plan, Request, plan
-from distroml.local_cluster.drill.records import Kill
-from distroml.local_cluster.drill.runs import ARRIVAL_S, Runner
+from distroml.local_cluster.drill import hosts, text, verdicts
+from distroml.local_cluster.drill.plan import Request, plan
+from distroml.local_cluster.drill.runs import Runner
+from distroml.local_cluster.drill.trials import compare
 from distroml.runtime.accelerators.discovery import GpuDiscovery
-from distroml.spec.gpus import VISIBLE_GPUS
 
 
 async def _drill(request: Request, folder: Path) -> tuple[verdicts.Report, bytes]:
     _cancel_when_input_closes()
     discovery = GpuDiscovery(os.environ)
     await discovery.refresh()
-    planned = plan(request, [device.uuid for device in discovery.devices or ()])
+    planned = plan(request, [device.uuid for device in discovery.devices or ()], os.environ)
     submission = prepare(planned.document)
-    for line in (*planned.notes, *submission.notes):
+    for line in (*planned.notes, *submission.notes, f"Drilling: {planned.command}"):
         terminal.note(line)
     os.chdir(folder)  # the nodes must not import the user's files in place of modules
-    cluster = _cluster(planned, folder)
-    # The nodes are killed at the end, which is faster than a shutdown; none of their data is needed.
-    for node in cluster.nodes.values():
-        node.start(cluster.environ)
-    await cluster.wait_ready()
-    async with cluster.client(timeout_s=request.request_timeout_s) as client:
-        report, diff = await _compare(Runner(request, submission, cluster, client))
+    async with hosts.opened(request, planned, submission, folder) as host:
+        report, diff = await compare(Runner(request, host, submission, folder))
     if report.verdict is verdicts.Verdict.PROGRAM_FAILED:
         report.notes.extend(_hints(submission))
-    return report, diff
-
-
-async def _compare(runner: Runner) -> tuple[verdicts.Report, bytes]:
-    """Run the drill, and return its report and the diff of its patch."""
-    request, package = runner.request, runner.submission.package or Package()
-    terminal.note(f"Running {request.steps} steps without failures")
-    calm = await runner.run("calm", observes=True)
-    found: Proposal | NoPatch
-    try:  # at once, since the user may go on editing
-        found = propose(*files.observed(runner.stacks, package))
-    except NoPatch as error:
-        found = error
-    except Exception as error:  # the rest of the drill does not depend on it
-        found = NoPatch(f"The search for the loops failed; please report this: {error!r}")
-    if (step := verdicts.kill_step(calm, request.kill_step)) is None:
-        return verdicts.judge(calm), b""
-    kill = Kill(rank=request.kill_rank, step=step, node=request.lose_node)
-    terminal.note(f"Running {calm.steps} steps again, and killing {text.victim(kill)}")
-    killed, again = await runner.run("killed", kill), None
-    if verdicts.needs_second_calm_run(calm, killed):
-        terminal.note(
-            "The weights differ; running without failures again to see whether they always do"
-        )
-        again = await runner.run("calm_again")
-    report = verdicts.judge(calm, killed, again)
-    if not proof.is_unprotected(calm, report):
-        return report, b""
-    if isinstance(found, NoPatch):
-        return replace(report, patch=verdicts.Patch(reason=str(found))), b""
-    if reason := proof.why_not_tried(found, report):
-        patch = proof.unproved(found, package.root, reason)
-    else:
-        kill = replace(kill, node=False)  # the cluster cannot spare a second node
-        places = " and ".join(mark.place for mark in found.marks)
-        terminal.note(f"Running a copy with a patch at {places}, and killing {text.victim(kill)}")
-        copy = runner.patched({file: change.new for file, change in found.changes.items()})
-        patch = proof.judge(found, package.root, calm, await copy.run("patched", kill))
-    if patch.proved and request.apply:
-        patch.reason = files.apply(package.root, found.changes)
-        patch.applied = not patch.reason
-    return replace(report, patch=patch), proof.diff_of(found, package.root)
-
-
-def _cluster(planned: Plan, folder: Path) -> LocalCluster:
-    cluster = LocalCluster(
-        folder,
-        nodes=len(planned.gpus),
-        slots=planned.slots,
-        # Ranks that wait for the kill must not trigger hang detection.
-        arguments=["--hang-floor-ms", str(round(1.5 * ARRIVAL_S * 1000))],
-        environ={**os.environ, scratch.MARK: str(folder)},
-        auth=True,  # other users of this host can reach loopback too
-    )
-    for node, gpus in zip(cluster.nodes.values(), planned.gpus, strict=True):
-        node.own_environ[VISIBLE_GPUS] = ",".join(gpus)
-        node.log_path = folder / f"node-{node.name}.log"
-    return cluster
+    return replace(report, command=planned.command), diff
 
 
 def _hints(submission: Submission) -> list[str]:
@@ -122,7 +54,7 @@ def _hints(submission: Submission) -> list[str]:
             "to .distromlignore."
         )
     if submission.document["in_place"]:
-        hints.append("If it fails only without --no-in-place, please report that as our fault.")
+        hints.append("If it fails only with --in-place, please report that as our fault.")
     return hints
 
 
@@ -143,7 +75,11 @@ def _run(request: Request, folder: Path) -> int:
         report, diff = asyncio.run(_drill(request, folder))
     finally:
         if request.logs:
-            for file in (*folder.glob("*.log"), *folder.glob("*/*.log"), *folder.glob("*.jsonl")):
+            for file in (
+                *folder.glob("*.log"),
+                *folder.glob("[a-c]/*.log"),
+                *folder.glob("*.jsonl"),
+            ):
                 shutil.copy(file, Path(request.logs, "-".join(file.relative_to(folder).parts)))
     if request.logs and diff:
         Path(request.logs, "drill.patch").write_bytes(diff)

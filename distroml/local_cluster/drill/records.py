@@ -6,17 +6,35 @@ from typing import Literal
 
 from msgspec import Struct
 
+from distroml.model.layout.script_plan import Plan
+
+Start = Literal["cold", "standby", "warm"]
+"""How a process began: from nothing, as a standby process with its imports done, or after a rehearsal."""
+
 
 class Record(Struct, frozen=True, kw_only=True):
-    """An event reported by a rank: a step, the kill point, the drill's last step, or the process's exit."""
+    """An event reported by a rank.
 
-    kind: Literal["step", "kill", "end", "exit"]
+    | kind | event |
+    |---|---|
+    | ``step``, ``kill``, ``end``, ``exit`` | a step, the kill point, the last step that the drill allows, the process's exit |
+    | ``evaluation``, ``save``, ``pass`` | after ``step``, the script has called ``eval()``, saved, or begun its data again |
+    | ``outside`` | the script was stopped before it changed the file ``text``, outside of the drill's copy |
+    | ``restored``, ``dropped`` | a memory snapshot was loaded, or was given up for the reason ``text`` |
+    | ``differs`` | the check of a resume has found the difference ``text`` |
+    """
+
+    kind: Literal[
+        "step", "kill", "end", "exit", "evaluation", "save", "pass", "outside", "restored", "dropped", "differs"
+    ]  # fmt: skip
     step: int
     """The step number, counted from 1 in each run even if the program starts from a checkpoint."""
     rank: int
     ranks: int
     pid: int
     at_ns: int
+    start: Start = "cold"
+    text: str = ""
     sample: str = ""
     """A hash of some elements of each weight before the step. It can show a difference, but never equality."""
     optimizer_step: int = 0
@@ -46,10 +64,11 @@ class Protection(Struct, frozen=True, kw_only=True):
     save_step: int | None = None
     reason: str = ""
     advice: str = ""
+    plan: Plan | None = None
 
 
 class Run(Struct, kw_only=True):
-    """The observations from one job of a drill."""
+    """The observations from one run of a drill."""
 
     records: list[Record] = []
     finals: list[Record] = []
@@ -61,6 +80,17 @@ class Run(Struct, kw_only=True):
     """The job's last forecast, before any kill, of what a failure would cost."""
     kill: Kill | None = None
     killed_at_ns: int | None = None
+    restart_reason: str = ""
+    """Why a recovery from the kill was given up for another one."""
+
+    def told(self, kind: str) -> str:
+        """Return the text of the last record of a kind, if there is one."""
+        return next((record.text for record in reversed(self.records) if record.kind == kind), "")
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the program has come to its own end."""
+        return bool(self.finals) and self.finals[0].kind != "end"
 
     @property
     def steps(self) -> int:

@@ -1,34 +1,33 @@
-"""Execution of one job of a drill: submit it, inject the kill, stop it after its last step, and collect records."""
+"""Execution of one run of a drill: start it, inject the kill, stop it after its last step, and collect its records."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import os
 import signal
 import time
-from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from distroml.client import AsyncClient
-from distroml.client.calls.jobs import TERMINAL_NAMES
 from distroml.client.submission import Submission
 from distroml.common.decoders import convert, decode_json
 from distroml.common.host.process_tree import state_of
-from distroml.errors import ConfigError, Conflict
-from distroml.local_cluster import LocalCluster
+from distroml.local_cluster.drill.hosts import MAX_LOG_LINES, Host, Job, Status
 from distroml.local_cluster.drill.plan import Request
 from distroml.local_cluster.drill.records import Kill, Protection, Record, Run
 from distroml.runtime.script.inside.injected.line import DRILL
+from distroml.spec.scripts import REHEARSE_AFTER
 
 if TYPE_CHECKING:
     from distroml.client import types
 
-POLL_S: Final = 0.25
+POLL_S: Final = 0.1
 SETTLE_S: Final = 2.0
 """Time that all ranks wait before the kill, since steps may outpace the job's reports and the copying of saves."""
 ARRIVAL_S: Final = 20.0
@@ -36,154 +35,207 @@ ARRIVAL_S: Final = 20.0
 
 Neither is guaranteed to happen.
 """
-STANDBY_S: Final = 120.0
-"""Maximum wait before the kill for standby processes to become ready."""
-LAST_LINES_S: Final = 10.0
-MAX_LOG_LINES: Final = 10_000
-MAX_RESTARTS: Final = 3
-"""The job's restart limit, which covers the kill and an abandoned in-place recovery."""
+STANDBY_START_S, STANDBY_S = 8.0, 120.0
+"""Maximum wait before the kill for standby processes to start, and to become ready or warm."""
+EXTRA_SHARE: Final = 0.1
+"""The share of the time limit that the undisturbed run may spend on steps that the user has not asked for."""
 
 
 @dataclass(frozen=True)
 class Runner:
-    """Runs the jobs of one drill, one after another."""
+    """Runs the program of one drill, one run after another. Its files go into the scratch ``folder``."""
 
     request: Request
+    host: Host
     submission: Submission
-    cluster: LocalCluster
-    client: AsyncClient
+    folder: Path
     is_patched: bool = False
 
     @property
     def stacks(self) -> Path:
         """The file with the stacks of the run that observes them."""
-        return self.cluster.directory / "stacks.jsonl"
+        return self.folder / "stacks.jsonl"
 
     def patched(self, files: Mapping[str, bytes]) -> Runner:
         """Return a runner for the code with these contents, which takes a snapshot after every step."""
         assert self.submission.package is not None
-        document = self.submission.document | {"in_place": False}
+        document = dict(self.submission.document)
         document["env"] = document.get("env", {}) | {"DISTROML_SNAPSHOT_EVERY": "1"}
         submission = Submission(document, self.submission.package.replacing(files))
         return replace(self, submission=submission, is_patched=True)
 
-    async def run(self, name: str, kill: Kill | None = None, *, observes: bool = False) -> Run:
+    async def run(
+        self,
+        name: str,
+        steps: int,
+        kill: Kill | None = None,
+        *,
+        awaits_standby: bool = False,
+        wants_more: Callable[[Run], bool] | None = None,
+    ) -> Run:
         """Run the program once in a fresh copy of its folder, injecting ``kill`` if given.
 
-        ``name`` is the stem of the run's record and log files. A run that ``observes`` writes ``stacks``.
+        Args:
+            name: the stem of the run's record and log files.
+            awaits_standby: let the standby processes start and rehearse before the kill, as they have in a long run.
+            wants_more: makes the run write ``stacks``, and says after its ``steps`` whether to double them.
         """
-        file = self.cluster.directory / f"{name}.jsonl"
+        file, log = self.folder / f"{name}.jsonl", self.folder / f"{name}.log"
         file.touch()
         self.stacks.touch()
-        job_id = (await self._submission(file, kill, observes=observes).send(self.client))["job_id"]
-        run = Run(kill=kill)
-        await self._follow(job_id, file, run)
-        with contextlib.suppress(Conflict):  # it has ended by itself
-            await self.client.cancel(job_id)
-        # The job's stream ends once its last lines have arrived.
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(LAST_LINES_S):
-                async for _ in self.client.stream(job_id, "now", types=("state",)):
-                    pass
-        lines = (await self.client.logs(job_id, tail=MAX_LOG_LINES))["lines"]
-        run.log = [f"[{entry['rank']}] {entry['line']}" for entry in lines]
-        file.with_suffix(".log").write_text("\n".join([*run.log, ""]), encoding="utf-8")
-        return run
-
-    def _submission(self, records: Path, kill: Kill | None, *, observes: bool) -> Submission:
+        document = dict(self.submission.document)
+        document["standby"] &= kill is not None
+        watch = _Watch(
+            Run(kill=kill), file, steps, awaits_standby and document["standby"], wants_more
+        )
         orders = {
-            "records": str(records),
-            "stacks": str(self.stacks) if observes else None,
+            "records": str(file),
+            "steps": steps,
+            "last_step": str(watch.allow(steps)),
+            "stacks": str(self.stacks) if wants_more else None,
+            "code": self.host.copy and str(self.host.copy),
             "is_patched": self.is_patched,
-            "steps": self.request.steps,
             "seed": self.request.seed,
             "kill_step": kill and kill.step,
             "kill_rank": kill and kill.rank,
         }
-        document = dict(self.submission.document)
-        document["env"] = document.get("env", {}) | {DRILL: msgspec.json.encode(orders).decode()}
-        document["max_restarts"] = MAX_RESTARTS
-        document["standby"] = self.request.standby and kill is not None
-        if document["standby"]:  # waiting for standby processes must not count as a hang
-            document["hang_limit_s"] = STANDBY_S + self.request.time_limit_s
-        return replace(self.submission, document=document)
+        variables = document.get("env", {}) | {DRILL: msgspec.json.encode(orders).decode()}
+        if awaits_standby and variables.get(REHEARSE_AFTER) != "never":
+            variables[REHEARSE_AFTER] = "0"
+        submission = replace(self.submission, document=document | {"env": variables})
+        async with self.host.run(submission, log) as job:
+            await watch.follow(job, self.request.time_limit_s, self.host.patience_s)
+        watch.run.log = log.read_text(errors="replace").splitlines()[-MAX_LOG_LINES:]
+        return watch.run
 
-    async def _follow(self, job_id: str, file: Path, run: Run) -> None:
-        """Record observations in ``run`` and inject the kill, until the last step, the job's end or the time limit."""
-        deadline_s = time.monotonic() + self.request.time_limit_s
+
+@dataclass
+class _Watch:
+    """Collects the observations of one run in ``run``, and decides when to kill a rank and when the run is over."""
+
+    run: Run
+    file: Path
+    steps: int
+    awaits_standby: bool
+    wants_more: Callable[[Run], bool] | None
+    _extra_until_s: float = math.inf
+    _read_bytes: int = 0
+    _standbys: list[object] = field(default_factory=list)
+    _standbys_since_s: float = 0.0
+
+    def allow(self, steps: int) -> Path:
+        """Let the ranks go on up to a step, and return the file in which they find it."""
+        self.steps, draft = steps, self.file.with_suffix(".draft")
+        draft.write_text(str(steps))
+        return draft.replace(self.file.with_suffix(".steps"))
+
+    async def follow(self, job: Job, time_limit_s: float, patience_s: float) -> None:
+        """Follow the run until its last step, its end or the time limit."""
+        run, deadline_s = self.run, time.monotonic() + time_limit_s
         while True:
-            job = await self.client.job(job_id)
-            run.records += _read(file, skip=len(run.records))
-            if not run.records and (job["incidents"] or job["status"] != "RUNNING"):
-                await self._check_nodes()
-            if run.killed_at_ns is None:
-                if announced := job.get("protection"):
+            status = await job.status()
+            self._read()
+            if run.killed_at_ns is None and status.job and not status.failures:
+                if announced := status.job.get("protection"):
                     run.protection = convert(announced, Protection)
-                self._kill_if_due(job, run)
-            where = f"after step {run.steps}" if run.steps else "before any optimizer step"
-            if job["incidents"] and run.killed_at_ns is None:
-                first, *_ = (await self.client.incidents(job_id))["incidents"]
-                run.problem = f"failed {where}: {first['reason']}"
+                self._kill_if_due(job, status.job, patience_s)
+            run.restart_reason = next(iter(status.failures[1:]), run.restart_reason)
+            run.problem = self._failure(status)
+            if not run.problem:
+                run.finals = _finals(run.records, None if status.has_ended else self.steps)
+            if run.problem or status.has_ended or run.told("outside"):
                 return
-            run.finals = _finals(run.records, is_completed=job["status"] == "COMPLETED")
-            if run.finals or job["status"] == "COMPLETED":
+            now_s = time.monotonic()
+            if run.finals:
+                self._extra_until_s = min(self._extra_until_s, now_s + EXTRA_SHARE * time_limit_s)
+                if not (self.wants_more and self.wants_more(run)):
+                    return
+                run.finals = []
+                self.allow(2 * self.steps)
+            if now_s >= self._extra_until_s:
                 return
-            if job["status"] in TERMINAL_NAMES:
-                run.problem = f"failed {where}: {job['reason']}"
-                return
-            if time.monotonic() >= deadline_s:
+            if now_s >= deadline_s:
+                state = f" ({status.job['status']}: {status.job['reason']})" if status.job else ""
                 run.problem = (
-                    f"ran out of its {self.request.time_limit_s:g} s {where} ({job['status']}: {job['reason']}). If it is "
-                    "slow and does not hang, raise --time-limit."
+                    f"ran out of its {time_limit_s:g} s {self._where()}{state}. If it is slow and does not hang, raise "
+                    "--time-limit."
                 )
                 return
             await asyncio.sleep(POLL_S)
 
-    async def _check_nodes(self) -> None:
-        """Raise ``ConfigError`` if a node cannot start workers.
+    def _read(self) -> None:
+        with self.file.open("rb") as file:
+            file.seek(self._read_bytes)
+            for line in file.read().split(b"\n")[:-1]:
+                self._read_bytes += len(line) + 1
+                self.run.records.append(decode_json(line, type=Record))
 
-        Otherwise the resulting wait would be blamed on the user's program.
-        """
-        for node in (await self.client.nodes())["nodes"]:
-            if unfit := node.get("unfit"):
-                raise ConfigError(
-                    f"The drill cannot start workers on this machine: {unfit}. --logs keeps the details."
-                )
+    def _where(self) -> str:
+        return f"after step {self.run.steps}" if self.run.steps else "before any optimizer step"
 
-    def _kill_if_due(self, job: types.JobView, run: Run) -> None:
+    def _failure(self, status: Status) -> str:
+        # A launcher that is about to exit still has the script's last lines to print.
+        is_ending = status.error and not status.has_ended
+        if status.failures and self.run.killed_at_ns is None and not is_ending:
+            return f"failed {self._where()}: {status.failures[0]}"
+        return f"failed {self._where()}: {status.error}" if status.error and not is_ending else ""
+
+    def _kill_if_due(self, job: Job, view: types.JobView, patience_s: float) -> None:
+        run = self.run
         arrived = {record.rank: record for record in run.records if record.kind == "kill"}
         if run.kill is None or (victim := arrived.get(run.kill.rank)) is None:
             return
         has_saved = any(record.saves for record in arrived.values())
         is_announced = run.protection and not (has_saved and run.protection.loses == "everything")
         delay_s = SETTLE_S if is_announced and len(arrived) == victim.ranks else ARRIVAL_S
-        standbys = (worker.get("standby") for worker in job["workers"])
-        if self.request.standby and not all(standby and standby["ready"] for standby in standbys):
-            delay_s = STANDBY_S
+        if self.awaits_standby:
+            delay_s = max(delay_s, self._standby_delay_s(view))
         waited_s = (time.time_ns() - max(record.at_ns for record in arrived.values())) / 1e9
-        if waited_s < delay_s or not _is_alive(victim.pid):
+        if waited_s < min(delay_s, patience_s) or not _is_alive(victim.pid):
             return
         run.killed_at_ns = time.time_ns()
         if run.kill.node:
-            node = next(
-                worker["node"] for worker in job["workers"] if worker["rank"] == victim.rank
+            job.lose_node(
+                next(worker["node"] for worker in view["workers"] if worker["rank"] == victim.rank)
             )
-            self.cluster.nodes[node].power_off()
         with contextlib.suppress(ProcessLookupError):  # already killed with its node
             os.kill(victim.pid, signal.SIGKILL)
 
+    def _standby_delay_s(self, view: types.JobView) -> float:
+        """Return how long the standby processes are still worth waiting for, from the arrival at the kill."""
+        standbys = [worker.get("standby") for worker in view["workers"]]
+        states: list[object] = [
+            standby and (standby["ready"], standby.get("rehearsal_pid"), standby.get("is_warm"))
+            for standby in standbys
+        ]
+        if states != self._standbys:
+            self._standbys, self._standbys_since_s = states, time.monotonic()
+        is_busy = any(
+            standby
+            and (
+                not standby["ready"]
+                or (standby.get("rehearsal_pid") and not standby.get("is_warm"))
+            )
+            for standby in standbys
+        )
+        # The survivors learn only a little later that a process is warm.
+        if is_busy or time.monotonic() - self._standbys_since_s < SETTLE_S:
+            return STANDBY_S
+        return 0 if all(standbys) else STANDBY_START_S
 
-def _read(file: Path, *, skip: int) -> list[Record]:
-    whole_lines = file.read_bytes().split(b"\n")[skip:-1]
-    return [decode_json(line, type=Record) for line in whole_lines]
 
-
-def _finals(records: list[Record], *, is_completed: bool) -> list[Record]:
-    """Return the last record of each rank if all ranks have finished, or else an empty list."""
-    if is_completed:
-        last = list({record.rank: record for record in records}.values())
+def _finals(records: list[Record], step: int | None) -> list[Record]:
+    """Return the last record of each rank if all wait after ``step``, or with None have exited, or else an empty list."""
+    if step is None:
+        last = list(
+            {record.rank: record for record in records if record.kind in ("step", "exit")}.values()
+        )
     else:  # a process that came to the end before a restart does not count
-        last = [record for record in records if record.kind == "end" and _is_alive(record.pid)]
+        last = [
+            record
+            for record in records
+            if record.kind == "end" and record.step >= step and _is_alive(record.pid)
+        ]
     return (
         sorted(last, key=lambda record: record.rank) if last and len(last) >= last[0].ranks else []
     )

@@ -2,23 +2,27 @@
 
 from __future__ import annotations
 
-from distroml.common.text.losses import cost_text
+from distroml.common.text.losses import cost_text, plan_text
 from distroml.local_cluster.drill.records import Kill
-from distroml.local_cluster.drill.verdicts import Patch, Recovery, Report
+from distroml.local_cluster.drill.verdicts import Patch, Recovery, Report, Trial, Tried, Verdict
 
 _INTERVAL = (
     "The copy took a snapshot after every step. A real run takes them only as often as is cheap, and says how often; "
     "DISTROML_SNAPSHOT_EVERY sets that."
 )
+_STARTS = {"warm": "a warm process", "standby": "a standby process", "cold": "a cold start"}
 
 
 def lines_of(report: Report) -> list[str]:
     """Format a report as lines: the program's last output if it failed, the findings, and the verdict."""
-    rows = []
-    announced, is_patched = report.protection, report.patch is not None and report.patch.proved
+    rows = [("Command", report.command)]
+    announced, is_patched = report.protection, report.patch is not None and report.patch.held
     if announced:
-        cost = cost_text(announced.loses, announced.save_step, announced.reason)
+        plan = announced.plan
+        restore = plan.restore if plan else None
+        cost = cost_text(announced.loses, announced.save_step, announced.reason, restore)
         rows += [
+            ("Plan", plan_text(plan.restore, plan.reason) if plan else ""),
             ("Announced", f"a failure would cost {cost}"),
             ("", announced.reason),
             ("Advice", "" if is_patched else announced.advice),
@@ -31,16 +35,25 @@ def lines_of(report: Report) -> list[str]:
             ("Recovery", _how(recovery)),
             ("Reason", "as announced" if is_foreseen else recovery.reason),
             ("Steps lost", str(recovery.steps_lost)),
-            ("Time", f"{recovery.seconds:.1f} s until the interrupted step was done"),
+            (
+                "Time",
+                f"{recovery.seconds:.1f} s until the interrupted step was done, with {_STARTS[recovery.start]}",
+            ),
         ]
     weights = {
         True: f"the same as without failures, bit for bit, after step {report.steps}",
         False: f"not those of the run without failures after step {report.steps}",
         None: "not compared",
     }
-    rows += [("Weights", weights[report.same_weights]), *(("Note", note) for note in report.notes)]
+    rows.append(("Weights", weights[report.same_weights]))
+    rows += [
+        ("Also killed", _trial(trial)) for trial in report.tried.trials if trial.kill != report.kill
+    ]
+    rows += [*_tried(report.tried), *(("Note", note) for note in report.notes)]
     patch = _rows(report.patch) if report.patch else []
     scope = " That is without the patch." if is_patched else ""
+    if report.verdict is Verdict.RECOVERED:
+        scope = f" That holds for what was tried.{scope}"
     return [
         *(["", "The program's last lines:"] if report.last_lines else []),
         *(f"  {line}" for line in report.last_lines),
@@ -63,30 +76,62 @@ def _rows(patch: Patch) -> list[tuple[str, str]]:
     if not patch.diff:
         return [("No patch", patch.reason)]
     rows = [("Patch", f"{', '.join(patch.lines)}, in {patch.directory}")]
-    if not patch.proved or patch.recovery is None:
-        rows += [("Not proved", patch.reason), ("", "The drill does not recommend this patch.")]
-    else:
-        lost = "one step" if patch.recovery.steps_lost else "no step"
+    if patch.proved:
         rows.append(
             (
                 "Proved",
-                f"killed in the same step, a patched copy repeated {lost} and had the same weights as without failures, bit for bit",
+                "a patched copy resumed from memory, with the weights of the unchanged script",
             )
         )
-        rows.append(("", _INTERVAL))
-        if patch.applied:
-            rows.append(("Applied", "your files now have the patch"))
-        elif patch.reason:
-            rows.append(("Not applied", patch.reason))
-        else:
-            rows.append(("To apply", "drill with --apply, or give the diff above to 'patch -p1'"))
+    else:
+        rows.append(("Not proved", patch.reason))
+    if patch.tried:
+        rows += [*(("Killed", _trial(trial)) for trial in patch.tried.trials), *_tried(patch.tried)]
+    if not patch.held:
+        rows.append(("", "The drill does not recommend this patch."))
+    elif patch.applied:
+        rows += [("", _INTERVAL), ("Applied", "your files now have the patch")]
+    elif patch.why_not_applied:
+        rows += [("", _INTERVAL), ("Not applied", patch.why_not_applied)]
+    else:
+        rows += [
+            ("", _INTERVAL),
+            ("To apply", "drill with --apply, or give the diff above to 'patch -p1'"),
+        ]
     return [*rows, *(("Note", note) for note in patch.notes)]
 
 
+def _trial(trial: Trial) -> str:
+    where = victim(trial.kill) + ", the first of an epoch" * trial.is_first_step
+    if (recovery := trial.recovery) is None:
+        return f"{where}: no recovery"
+    lost = {0: "no step", 1: "one step"}.get(recovery.steps_lost, f"{recovery.steps_lost} steps")
+    weights = {True: "the same weights", False: "other weights", None: "weights not compared"}
+    return f"{where}: {lost} repeated, {weights[trial.same_weights]}, {_STARTS[recovery.start]}"
+
+
+def _tried(tried: Tried) -> list[tuple[str, str]]:
+    events = {
+        "an outer round": tried.outer_round,
+        "an evaluation": tried.evaluation,
+        "a save": tried.save,
+    }
+    others = {
+        "a kill in an epoch's first step": tried.first_step is not None,
+        "a warm process": "warm" in tried.starts,
+        "a start without a warm process": bool({*tried.starts} - {"warm"}),
+    }
+    done = [f"{name} after step {step - 1}" for name, step in events.items() if step]
+    done += [name for name, is_done in others.items() if is_done]
+    left = [name for name, is_done in (events | others).items() if not is_done]
+    return [("Tried", ", ".join(done)), ("Not tried", ", ".join(left))] if tried.trials else []
+
+
 def _how(recovery: Recovery) -> str:
+    who = "all ranks went back to" if recovery.start == "warm" else "all ranks restarted from"
     return {
         "in_place": "in place; the other ranks kept their processes",
-        "from_memory": f"all ranks restarted from the snapshot of step {recovery.resume_step} in memory",
+        "from_memory": f"{who} the snapshot of step {recovery.resume_step} in memory",
         "from_save": f"all ranks restarted from the save of step {recovery.resume_step}",
         "started_over": "all ranks started over",
     }[recovery.kind]

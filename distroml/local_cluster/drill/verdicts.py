@@ -2,22 +2,18 @@
 
 from __future__ import annotations
 
-import re
 from enum import StrEnum
 from typing import Final, Literal
 
 from msgspec import Struct
+from msgspec.structs import replace
 
-from distroml.local_cluster.drill.records import Kill, Protection, Record, Run
+from distroml.local_cluster.drill.landmarks import Landmarks
+from distroml.local_cluster.drill.records import Kill, Protection, Record, Run, Start
 
 FEWEST_STEPS: Final = 3
 """Minimum number of steps in a drill: one before the kill, the interrupted one, and one after it."""
 LAST_LINES: Final = 30
-_FROM_MEMORY: Final = " comes from memory"
-"""The suffix of the log line that a rank prints when it has loaded a memory snapshot."""
-_RESTART_REASON: Final = re.compile(
-    r"distroml: .*?(?:all ranks restart|does not recover in place|takes no snapshots)[^:]*: (.+)"
-)
 
 
 class Verdict(StrEnum):
@@ -55,6 +51,30 @@ class Recovery(Struct, frozen=True, kw_only=True):
     """The time from the kill until all ranks had completed the interrupted step."""
     reason: str
     """The reason the job did not recover in place."""
+    start: Start = "cold"
+    """How the process that replaced the killed one began."""
+
+
+class Trial(Struct, frozen=True, kw_only=True):
+    """One kill and its outcome."""
+
+    kill: Kill
+    is_first_step: bool
+    """Whether the kill fell into the first step of a later epoch."""
+    recovery: Recovery | None
+    same_weights: bool | None
+
+
+class Tried(Struct, frozen=True, kw_only=True):
+    """What a drill has tried, and so all that it proves. A step is the first after the event, if a kill followed."""
+
+    outer_round: int | None = None
+    evaluation: int | None = None
+    save: int | None = None
+    first_step: int | None = None
+    """The first step of a later epoch in which a rank was killed."""
+    starts: list[Start] = []
+    trials: list[Trial] = []
 
 
 class Patch(Struct, kw_only=True):
@@ -66,12 +86,17 @@ class Patch(Struct, kw_only=True):
     """The folder in which the diff applies."""
     lines: list[str] = []
     """The place and the function of each change, as in ``train.py:12 distroml.epochs``."""
+    held: bool = False
+    """Whether the patch has passed its kills, and marks every loop that may go round. ``--apply`` needs that."""
     proved: bool = False
+    """Whether it has held beyond the first round of each loop that has another."""
     applied: bool = False
     reason: str = ""
     """Why the patch was not found, not proved, or not applied although that was asked for."""
+    why_not_applied: str = ""
     recovery: Recovery | None = None
     """How the patched program resumed."""
+    tried: Tried | None = None
     notes: list[str] = []
 
 
@@ -95,15 +120,9 @@ class Report(Struct, frozen=True, kw_only=True):
     last_lines: list[str]
     patch: Patch | None = None
     """The patch for a script that neither recovers in place nor resumes from memory."""
-
-
-def kill_step(calm: Run, wanted: int | None) -> int | None:
-    """Choose the step to interrupt: ``wanted`` if given, or else the step just past the middle.
-
-    Returns ``None`` if the undisturbed run ``calm`` failed or was too short.
-    """
-    step = wanted or calm.steps // 2 + 1
-    return step if not calm.problem and 1 < step < calm.steps else None
+    command: str = ""
+    """The command that the verdict is about."""
+    tried: Tried = Tried()
 
 
 def needs_second_calm_run(calm: Run, killed: Run) -> bool:
@@ -142,6 +161,42 @@ def judge(calm: Run, killed: Run | None = None, again: Run | None = None) -> Rep
     )
 
 
+def with_second_kill(first: Report, second: Report, landmarks: Landmarks) -> Report:
+    """Return the report on the worse of two kills. To start over before the script's first save is no flaw."""
+    has_save = second.kill is not None and second.kill.step >= (landmarks.save or 0)
+    is_excused = second.verdict is Verdict.STARTED_OVER and not has_save
+    if second.verdict is Verdict.RECOVERED or is_excused:
+        return replace(first, digests=first.digests | {"killed_again": second.digests["killed"]})
+    return second
+
+
+def tried(landmarks: Landmarks, calm: Run, runs: list[Run]) -> Tried:
+    """Return what the kills of ``runs`` have tried."""
+    trials = [
+        Trial(
+            kill=run.kill,
+            is_first_step=run.kill.step in landmarks.first_steps,
+            recovery=_recovery(run),
+            same_weights=_same_weights(calm, run),
+        )
+        for run in runs
+        if run.kill and run.killed_at_ns
+    ]
+    last_kill = max((trial.kill.step for trial in trials), default=0)
+
+    def passed(step: int | None) -> int | None:
+        return step if step and step <= last_kill else None
+
+    return Tried(
+        outer_round=passed(landmarks.outer_round),
+        evaluation=passed(landmarks.evaluation),
+        save=passed(landmarks.save),
+        first_step=next((trial.kill.step for trial in trials if trial.is_first_step), None),
+        starts=sorted({trial.recovery.start for trial in trials if trial.recovery}),
+        trials=trials,
+    )
+
+
 def _no_drill(calm: Run) -> tuple[Verdict, str]:
     if calm.problem:
         return Verdict.PROGRAM_FAILED, f"Without any kill, the program {calm.problem}"
@@ -161,7 +216,7 @@ def _verdict(
 ) -> tuple[Verdict, str]:
     if killed.killed_at_ns is None:
         return Verdict.INCONCLUSIVE, (
-            "The second run did not come to the kill. If the program writes outside its working directory, it may have found "
+            "A later run did not come to the kill. If the program writes outside its working directory, it may have found "
             f"the first run's files: give it a relative output path. It {killed.problem or 'ended early.'}"
         )
     if killed.problem:
@@ -261,9 +316,14 @@ def _same_weights(run: Run, other: Run) -> bool | None:
 
 
 def _last_processes(run: Run) -> list[list[Record]]:
-    """Return the steps of each process that finished the run."""
-    steps = [record for record in run.records if record.kind == "step"]
-    return [[record for record in steps if record.pid == final.pid] for final in run.finals]
+    """Return the steps of each process that finished the run, since it last loaded a snapshot."""
+    steps: dict[int, list[Record]] = {final.pid: [] for final in run.finals}
+    for record in run.records:
+        if record.pid in steps and record.kind == "step":
+            steps[record.pid].append(record)
+        elif record.pid in steps and record.kind == "restored":
+            steps[record.pid] = []
+    return list(filter(None, steps.values()))
 
 
 def _recovery(run: Run) -> Recovery | None:
@@ -277,19 +337,23 @@ def _recovery(run: Run) -> Recovery | None:
         next((record for record in steps if record.step > done), steps[-1]) for steps in processes
     ]
     seconds = round((max(record.at_ns for record in back) - run.killed_at_ns) / 1e9, 2)
+    start = next((steps for steps in new if steps[0].rank == run.kill.rank), new[0])[0].start
     if len(new) < len(processes):
-        return Recovery(kind="in_place", resume_step=done, steps_lost=0, seconds=seconds, reason="")
+        return Recovery(
+            kind="in_place", resume_step=done, steps_lost=0, seconds=seconds, reason="", start=start
+        )
     resume_step = min(steps[0].step for steps in new) - 1
     protection = run.protection
     announced = protection.reason if protection and protection.loses != "no_step" else ""
-    logged_reasons = (match[1] for line in run.log if (match := _RESTART_REASON.search(line)))
-    is_from_memory = any(line.endswith(_FROM_MEMORY) for line in run.log)
+    restored = {record.pid for record in run.records if record.kind == "restored"}
+    is_from_memory = any(steps[0].pid in restored for steps in new)
     return Recovery(
         kind="from_memory" if is_from_memory else "from_save" if resume_step else "started_over",
         resume_step=resume_step,
         steps_lost=max(0, done - resume_step),
         seconds=seconds,
-        reason=announced or next(logged_reasons, ""),
+        reason=run.told("dropped") or run.restart_reason or announced,
+        start=start,
     )
 
 

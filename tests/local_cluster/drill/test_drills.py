@@ -1,4 +1,4 @@
-"""``distroml drill`` as a user runs it, with real nodes and kills."""
+"""``distroml drill`` as a user runs it, with real launchers, nodes and kills."""
 
 from __future__ import annotations
 
@@ -61,8 +61,10 @@ def started(folder: Path, arguments: str) -> Iterator[subprocess.Popen[bytes]]:
             yield process
         finally:
             process.kill()
-    [data] = re.findall(r"data in (/[^\s,]+)", (folder.parent / "logs/node-a.log").read_text())
-    assert not Path(data).parent.exists()
+    logs = "".join(log.read_text() for log in (folder.parent / "logs").glob("*.log"))
+    places = re.findall(r"(?:data|token) in (/[^\s,]+)", logs)
+    assert places
+    assert not [place for place in places if Path(place).parent.exists()]
     assert not list(temporary.glob("distroml-*"))
     assert set(folder.rglob("*")) == before
 
@@ -77,8 +79,8 @@ def drill(folder: Path, arguments: str) -> tuple[int, dict[str, Any]]:
 @pytest.mark.parametrize(
     "arguments",
     [
-        "--workers 1 --on-restart resumes -- python -m program",
-        "--lose-node -- torchrun --standalone --nproc-per-node 2 program.py resumes",
+        "--steps 10 --workers 1 --on-restart resumes -- python -m program",
+        "--steps 10 --lose-node -- torchrun --standalone --nproc-per-node 2 program.py resumes",
     ],
     ids=["rank", "node"],
 )
@@ -100,7 +102,7 @@ def test_a_plain_script_loses_the_steps_since_its_save(folder: Path, arguments: 
 
 @pytest.mark.slow
 def test_a_script_with_steps_resumes_from_memory(folder: Path) -> None:
-    code, report = drill(folder, "--lose-node -- python program.py steps")
+    code, report = drill(folder, "--steps 10 --lose-node -- python program.py steps")
     assert (code, report["same_weights"], report["notes"]) == (0, True, []), report
     assert (report["recovery"]["kind"], report["recovery"]["steps_lost"]) == ("from_memory", 0)
     assert report["patch"] is None
@@ -122,6 +124,49 @@ def train(batch):
     optimizer.step()
 
 """
+
+
+MARKED = """
+for epoch in distroml.epochs(range(99)):
+    for batch in distroml.batches(loader):
+        train(batch)
+    if epoch % 3 == 2:
+        model.eval()
+        torch.save(model.state_dict(), f"{dist.get_rank()}.pt")
+        model.train()
+"""
+
+
+@pytest.mark.integration
+def test_a_launchers_command_is_drilled_past_its_landmarks(folder: Path) -> None:
+    (folder / "train.py").write_text(f"import distroml{LOOPS}{MARKED}")
+    command = f"distroml-run --nproc-per-node 2 --state-dir {folder}/state --log-dir {folder}/logs train.py"
+    code, report = drill(folder, f"-- {command}")
+    assert (code, report["command"], report["steps"]) == (0, command, 20), report
+    assert report["protection"]["plan"]["restore"] == "rollback"
+    tried = report["tried"]
+    assert [tried[name] for name in ("outer_round", "evaluation", "save", "first_step")] == [
+        5,
+        13,
+        13,
+        17,
+    ]
+    recoveries = [trial["recovery"] for trial in tried["trials"]]
+    assert [(one["kind"], one["start"] == "warm") for one in recoveries] == [
+        ("from_memory", True),
+        ("from_memory", False),
+    ]
+
+
+@pytest.mark.slow
+def test_further_steps_stop_before_a_file_outside_of_the_copy(folder: Path) -> None:
+    (precious := folder.with_name("last.pt")).write_text("a real run's")
+    loop = f"for step in range(99):\n train(torch.ones(4))\n if step == 14: torch.save(0, {str(precious)!r})"
+    (folder / "train.py").write_text(LOOPS + loop)
+    _, report = drill(folder, "-- distroml-run --no-standby --max-restarts 0 train.py")
+    assert (report["verdict"], report["steps"]) == ("not_recovered", 10), report
+    assert str(precious) in report["notes"][0]
+    assert precious.read_text() == "a real run's"
 
 
 @pytest.mark.slow
@@ -170,7 +215,7 @@ def test_a_patch_that_fails_its_proof_is_not_applied(folder: Path) -> None:
 def test_a_programs_own_flaw_is_named(
     folder: Path, arguments: str, expected: tuple[int, str], words: str
 ) -> None:
-    code, report = drill(folder, f"--workers 1 {arguments.format(folder.parent)}")
+    code, report = drill(folder, f"--steps 10 --workers 1 {arguments.format(folder.parent)}")
     assert (code, report["verdict"]) == expected, report
     assert words in report["explanation"]
 
@@ -206,7 +251,7 @@ def test_a_program_that_misses_ignored_data_shows_its_last_lines(folder: Path) -
 )
 def test_the_examples_recover_in_place(folder: Path, example: str, arguments: str) -> None:
     shutil.copy(EXAMPLES / example, folder / "train.py")
-    code, report = drill(folder, f"{arguments} train.py")
+    code, report = drill(folder, f"--steps 10 {arguments} train.py")
     assert (code, report["same_weights"], report["notes"]) == (0, True, []), report
     assert (report["recovery"]["kind"], report["recovery"]["steps_lost"]) == ("in_place", 0)
     assert "killed.jsonl" not in (folder.parent / "logs/killed.log").read_text()
@@ -219,7 +264,7 @@ def test_a_large_model_is_drilled_with_the_live_snapshots_that_its_job_has(folde
     wider = source.replace("nn.ReLU()", "nn.Linear(64, 40_000), nn.Linear(40_000, 64)")
     assert wider != source
     (folder / "train.py").write_text(wider)
-    code, report = drill(folder, "-- accelerate launch train.py")
+    code, report = drill(folder, "--steps 10 -- accelerate launch train.py")
     assert (code, report["same_weights"], report["notes"]) == (0, True, []), report
     assert (report["recovery"]["kind"], report["recovery"]["steps_lost"]) == ("in_place", 0)
     assert "copies all weights" not in (folder.parent / "logs/killed.log").read_text()
@@ -248,4 +293,4 @@ def test_a_broken_installation_is_not_blamed_on_the_program(
     with started(folder, "-- python program.py") as process:
         assert process.wait(TIMEOUT_S) == 2
     assert "cannot start workers" in capfd.readouterr().err
-    assert "ModuleNotFoundError" in (folder.parent / "logs/a-forkserver.log").read_text()
+    assert "ModuleNotFoundError" in (folder.parent / "logs/calm-forkserver.log").read_text()

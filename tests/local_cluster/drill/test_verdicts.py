@@ -7,9 +7,17 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from distroml.local_cluster.drill.landmarks import Landmarks
 from distroml.local_cluster.drill.records import Kill, Protection, Record, Run
 from distroml.local_cluster.drill.text import lines_of
-from distroml.local_cluster.drill.verdicts import Verdict, judge, kill_step, needs_second_calm_run
+from distroml.local_cluster.drill.verdicts import (
+    Verdict,
+    judge,
+    needs_second_calm_run,
+    tried,
+    with_second_kill,
+)
+from distroml.model.layout.script_plan import Plan, Restore
 
 SECOND = 10**9
 
@@ -102,15 +110,51 @@ def test_weights_that_were_not_compared_are_not_the_same(
     assert "Weights     not compared" in lines_of(report)
 
 
-def test_the_kill_falls_within_the_steps_that_the_program_makes() -> None:
-    assert [kill_step(calm(last=last), None) for last in (0, 2, 3, 10)] == [None, None, 2, 6]
-    assert [kill_step(calm(last=5), wanted) for wanted in (4, 5)] == [4, None]
+def restored(run: Run, **told: str) -> Run:
+    """Return a run whose last processes have loaded a snapshot, and have told these texts by their kinds."""
+    events = [replace(one, kind="restored") for one in run.finals]
+    events += [replace(events[0], kind=kind, text=text) for kind, text in told.items()]
+    return replace(run, records=run.undisturbed + events + run.records[len(run.undisturbed) :])
+
+
+def test_a_survivor_that_goes_back_to_a_snapshot_has_not_recovered_in_place() -> None:
+    run = killed(save=3, start="warm")
+    run.records = [replace(one, pid=2) if one.pid == 4 else one for one in run.records]
+    run.finals[1] = replace(run.finals[1], pid=2)
+    assert (found := judge(calm(), restored(run)).recovery)
+    assert (found.kind, found.steps_lost, found.start) == ("from_memory", 2, "warm")
+
+
+def test_the_report_has_the_plan_and_only_what_came_before_a_kill() -> None:
+    run, landmarks = killed(), Landmarks(first_steps=[6], evaluation=4, save=8)
+    run.protection = Protection(loses="no_step", plan=Plan(Restore.REPLAY, "it uses Trainer"))
+    lines = lines_of(replace(judge(calm(), run), tried=tried(landmarks, calm(), [run])))
+    rows = {line[:12].strip(): line[12:] for line in lines}
+    assert rows["Plan"] == "replay, since it uses Trainer"
+    assert rows["Tried"].startswith(
+        "an outer round after step 5, an evaluation after step 3, a kill in an epoch"
+    )
+    assert rows["Not tried"] == "a save, a warm process"
+
+
+@pytest.mark.parametrize(
+    ("second", "save", "verdict"),
+    [
+        (killed(), None, Verdict.RECOVERED),
+        (killed("other"), None, Verdict.FAULT),
+        (killed(save=0), 4, Verdict.STARTED_OVER),
+        (killed(save=0), 7, Verdict.RECOVERED),
+    ],
+)
+def test_the_worse_of_two_kills_decides(second: Run, save: int | None, verdict: Verdict) -> None:
+    reports = judge(calm(), killed()), judge(calm(), second, calm())
+    assert with_second_kill(*reports, Landmarks(save=save)).verdict is verdict
 
 
 def test_a_restart_against_the_announcement_is_pointed_out_with_its_reason() -> None:
     run = killed(save=3)
     run.protection = Protection(loses="no_step", reason="all ranks are on one node")
-    run.log = ["[0] distroml: all ranks restart from what the script has saved: x: has changed"]
+    run.restart_reason = "x: has changed"
     text = "\n".join(lines_of(judge(calm(), run)))
     assert "Reason      x: has changed" in text
     assert "although it had announced" in text

@@ -45,6 +45,10 @@ class Loop:
         node = self.node
         return [node.target, node.iter] if isinstance(node, ast.For) else [node.test]
 
+    @property
+    def has_one_round(self) -> bool:
+        return _length(self) == 1
+
     def mark(self, function: Function) -> Mark:
         return Mark(self.frames[0].file, self.node, function)
 
@@ -59,7 +63,8 @@ class Nest(NamedTuple):
     steps: Loop
     stacks: list[Stack]
     """The stacks at the updates in these loops."""
-    notes: list[str]
+    unmarked: list[Loop]
+    """The other loops around the steps that may go round."""
 
 
 def choose(stacks: Sequence[Stack], sources: Mapping[str, Source]) -> Nest:
@@ -68,13 +73,7 @@ def choose(stacks: Sequence[Stack], sources: Mapping[str, Source]) -> Nest:
     Raises:
         NoPatch: no loop leads from step to step, a framework has it, or there are three levels.
     """
-    updates, chain = _usual_updates(stacks)
-    around_making = {
-        link for stack in stacks if stack.optimizer is None for link in _chain_of(stack)
-    }
-    loops = _loops(chain, updates, around_making, sources)
-    turning = {_turning(loops, update) for update in range(1, len(updates))}
-    real = [loop for loop in loops if loop in turning]
+    updates, loops, real = _observed(stacks, sources)
     if not real:
         raise NoPatch("No 'for' or 'while' statement was seen to lead from one step to the next.")
     *outer, steps = real
@@ -86,19 +85,48 @@ def choose(stacks: Sequence[Stack], sources: Mapping[str, Source]) -> Nest:
             f"{' and '.join(loop.place for loop in outer)} in distroml.epochs and that at {steps.place} in "
             "distroml.batches, and drill again."
         )
-    # A drill is usually over before the first epoch is.
+    # A drill may be over before the first epoch is.
     others = [loop for loop in loops[: loops.index(steps)] if _may_go_round(loop, steps)]
     likely = [loop for loop in others if _names_epochs(loop)] or [
         loop for loop in others if not loop.makes_optimizer and not _is_over_words(loop)
     ]
     epochs = next(reversed(outer or likely), None)
-    notes = [
-        f"The loop at {loop.place} was not seen to go round, and is left as it is. If it trains in a later round, "
-        "it needs distroml.epochs too."
-        for loop in others
-        if loop is not epochs and _length(loop) != 1
-    ]
-    return Nest(epochs, steps, updates, notes)
+    unmarked = [loop for loop in others if loop is not epochs and not loop.has_one_round]
+    return Nest(epochs, steps, updates, unmarked)
+
+
+def rounds(stacks: Sequence[Stack], sources: Mapping[str, Source]) -> dict[str, list[int]]:
+    """Return the steps that have begun a later round of a loop around the loop over steps, by that loop's place.
+
+    A ``while`` loop shows its rounds only by the index of the loop over steps, which begins again.
+    """
+    updates, loops, real = _observed(stacks, sources)
+    outer = loops[: loops.index(real[-1])] if real else []
+    found: dict[str, list[int]] = {}
+    for update in range(1, len(updates)) if outer else ():
+        turned = (loop for loop in outer if loop.values(update) != loop.values(update - 1))
+        hiding = (loop for loop in reversed(outer) if not loop.targets)
+        match real[-1].values(update), real[-1].values(update - 1):
+            case [int(index)], [int(before)] if index < before:
+                loop = next(itertools.chain(turned, hiding), None)
+            case _:
+                loop = next(turned, None)
+        if loop is not None:
+            found.setdefault(loop.place, []).append(updates[update].step)
+    return found
+
+
+def _observed(
+    stacks: Sequence[Stack], sources: Mapping[str, Source]
+) -> tuple[list[Stack], list[Loop], list[Loop]]:
+    """Return the usual updates, the loops around them, and those of the loops that have gone round."""
+    updates, chain = _usual_updates(stacks)
+    around_making = {
+        link for stack in stacks if stack.optimizer is None for link in _chain_of(stack)
+    }
+    loops = _loops(chain, updates, around_making, sources)
+    turning = {_turning(loops, update) for update in range(1, len(updates))}
+    return updates, loops, [loop for loop in loops if loop in turning]
 
 
 def _chain_of(stack: Stack) -> Chain:

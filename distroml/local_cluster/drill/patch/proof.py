@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from distroml.local_cluster.drill import verdicts
+from distroml.local_cluster.drill.landmarks import Landmarks
 from distroml.local_cluster.drill.patch.proposal import Proposal
 from distroml.local_cluster.drill.patch.sources import diff
 from distroml.local_cluster.drill.records import Run
@@ -15,8 +16,7 @@ from distroml.local_cluster.drill.verdicts import Patch, Report, Verdict
 
 MAX_STEPS_LOST: Final = 1
 _ERROR: Final = re.compile(r"\b\w*(?:Error|Exception): .*")
-_DIFFERENCE: Final = re.compile(r"(?<=distroml: ).*\bdiffers?\b.*")
-_DROPPED: Final = re.compile(r"(?<=distroml: ).* goes on from its own state")
+"""The last line of a traceback of the script, which is only quoted."""
 
 
 def is_unprotected(calm: Run, report: Report) -> bool:
@@ -53,14 +53,46 @@ def unproved(proposal: Proposal, root: Path, reason: str) -> Patch:
     )
 
 
-def judge(proposal: Proposal, root: Path, calm: Run, patched: Run) -> Patch:
-    """Return the report on a patch, given the undisturbed run of the unchanged program and the killed run of the patched one."""
-    report = verdicts.judge(calm, patched)
-    patch = unproved(proposal, root, _failure(report, calm, patched))
-    patch.proved, patch.recovery = not patch.reason, report.recovery
-    if warning := _warning(patched):
+def judge(
+    proposal: Proposal, root: Path, calm: Run, runs: list[Run], landmarks: Landmarks
+) -> Patch:
+    """Return the report on a patch, given the undisturbed run of the unchanged program and the killed runs of the patched one."""
+    reasons = (failure(calm, run) for run in runs)
+    patch = unproved(proposal, root, next(filter(None, reasons), ""))
+    patch.tried = verdicts.tried(landmarks, calm, runs)
+    patch.recovery = verdicts.judge(calm, runs[0]).recovery
+    patch.reason = patch.reason or _left_unmarked(proposal, landmarks)
+    patch.held = not patch.reason
+    patch.reason = patch.reason or _untried_round(proposal, landmarks, patch.tried)
+    patch.proved = not patch.reason
+    if warning := _warning(runs[0]):
         patch.notes = [f"The patched run announced: {warning}.", *patch.notes]
     return patch
+
+
+def _left_unmarked(proposal: Proposal, landmarks: Landmarks) -> str:
+    """Return why a patch may protect only the first round of a loop that it leaves as it is, or an empty string."""
+    for loop in proposal.unmarked:
+        # Only a loop with a variable shows that it has had no second round.
+        if not (landmarks.is_whole and loop.targets and loop.place not in landmarks.rounds):
+            return f"It protects only the first round of the loop at {loop.place}."
+    return ""
+
+
+def _untried_round(proposal: Proposal, landmarks: Landmarks, tried: verdicts.Tried) -> str:
+    """Return why the kills say nothing about a later round of the marked outer loop, or an empty string."""
+    loop = proposal.epochs
+    if loop is None or loop.has_one_round:
+        return ""
+    steps = landmarks.rounds.get(loop.place, [] if loop.targets else landmarks.first_steps)
+    if steps and any(trial.kill.step >= steps[0] for trial in tried.trials):
+        return ""
+    if landmarks.is_whole and loop.targets and not steps:
+        return ""
+    return (
+        f"It has held in the first round of the loop at {loop.place}, and no later one was tried. Raise --steps, or "
+        "give the script less data."
+    )
 
 
 def folder_of(proposal: Proposal, root: Path) -> Path:
@@ -80,9 +112,11 @@ def diff_of(proposal: Proposal, root: Path) -> bytes:
     )
 
 
-def _failure(report: Report, calm: Run, patched: Run) -> str:
-    recovery, error = report.recovery, _last(_ERROR, patched)
-    told = f" ({error})" if error and error not in patched.problem else ""
+def failure(calm: Run, patched: Run) -> str:
+    """Return why a killed run of the patched program speaks against the patch, or an empty string."""
+    report = verdicts.judge(calm, patched)
+    recovery, error = report.recovery, _last_error(patched)
+    told = f" ({error})" if error and error.partition(" (")[0] not in patched.problem else ""
     if patched.problem:
         when = "After" if patched.killed_at_ns else "Before"
         return f"{when} the kill, the patched program {patched.problem}{told}"
@@ -91,13 +125,13 @@ def _failure(report: Report, calm: Run, patched: Run) -> str:
     if verdicts.explain_early_divergence(calm, patched):
         return "Even before the kill, the patched program had other weights than the unchanged one."
     # A start that had loaded its snapshot may have failed, and the next one used the script's own save.
-    if dropped := _last(_DROPPED, patched):
+    if dropped := patched.told("dropped"):
         return f"The patched program did not resume from memory: {dropped}{told}."
     if recovery.kind != "from_memory":
         why = recovery.reason or "it gave no reason"
         return f"The patched program did not resume from memory: {why}."
     if not report.same_weights:
-        said = _last(_DIFFERENCE, patched)
+        said = patched.told("differs")
         return (
             f"The patched program resumed, but ended with other weights{f': {said}' * bool(said)}."
         )
@@ -113,6 +147,6 @@ def _warning(patched: Run) -> str:
     return "; ".join(filter(None, (protection.reason, protection.advice)))
 
 
-def _last(pattern: re.Pattern[str], run: Run) -> str:
-    matches = filter(None, map(pattern.search, reversed(run.log)))
+def _last_error(run: Run) -> str:
+    matches = filter(None, map(_ERROR.search, reversed(run.log)))
     return next((match[0].rstrip(".") for match in matches), "")

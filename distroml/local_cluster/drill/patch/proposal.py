@@ -28,6 +28,10 @@ class Proposal(NamedTuple):
     changes: dict[str, Change]
     """The changes by file. That with the loop over steps is first, because it also works alone."""
     notes: list[str]
+    epochs: loops.Loop | None = None
+    """The marked loop around the steps."""
+    unmarked: Sequence[loops.Loop] = ()
+    """The loops around the steps that may go round, and that the patch leaves as they are."""
 
 
 def files_of(stacks: Sequence[Stack]) -> set[str]:
@@ -60,10 +64,20 @@ def propose(stacks: Sequence[Stack], contents: Mapping[str, bytes]) -> Proposal:
         for file in dict.fromkeys(mark.file for mark in marks)
     }
     notes = [
+        f"The loop at {loop.place} was not seen to go round, and is left as it is. If it trains in a later round, "
+        "it needs distroml.epochs too."
+        for loop in nest.unmarked
+    ]
+    notes += [
         f"The steps may also read the iterator that is made at {mark.place}. If so, wrap it in distroml.batches too."
         for mark in missing[MAX_MARKS:]
     ]
-    return Proposal(marks, changes, [*nest.notes, *notes])
+    return Proposal(marks, changes, notes, nest.epochs, nest.unmarked)
+
+
+def rounds(stacks: Sequence[Stack], contents: Mapping[str, bytes]) -> dict[str, list[int]]:
+    """Return the steps that have begun a later round of an outer loop, by that loop's place."""
+    return loops.rounds(stacks, {file: Source(file, data) for file, data in contents.items()})
 
 
 def _is_marked(mark: Mark) -> bool:

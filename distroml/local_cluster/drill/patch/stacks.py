@@ -28,4 +28,5 @@ class Stack(Struct, frozen=True, kw_only=True):
 
     optimizer: int | None
     """A key of the optimizer that has just made an update, or None if one is being made."""
+    step: int
     frames: list[Frame]

@@ -171,6 +171,12 @@ def loop_resumes(step: int) -> None:
         rank.loop_resumes(step)
 
 
+def tell_drill(kind: str, text: str = "") -> None:
+    """Record the outcome of a rollback if this run is a drill's. ``local_cluster.drill.records`` has the kinds."""
+    if tell := getattr(this_rank(), "tell_drill", None):
+        tell(kind, text)
+
+
 def loop_stepped(step: int) -> None:
     """Report that a loop that restarts from memory has completed ``step`` steps."""
     if (rank := this_rank()) is not None:

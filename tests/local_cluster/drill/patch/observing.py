@@ -13,6 +13,7 @@ from typing import Any
 from distroml.client.code.package import pack
 from distroml.local_cluster.drill.patch import files
 from distroml.local_cluster.drill.patch.proposal import Proposal, propose
+from distroml.local_cluster.drill.patch.stacks import Stack
 from distroml.runtime.script.inside.injected.drill.rounds import Observer
 
 UPDATES = 10
@@ -48,7 +49,7 @@ def run(folder: Path, sources: dict[str, bytes], observer: Observer | None = Non
 
         def step(self, *_: object) -> None:
             if observer:
-                observer.updated(id(self))
+                observer.updated(id(self), len(updates) + 1)
             updates.append(self)
             if len(updates) == UPDATES:
                 raise Enough
@@ -68,7 +69,13 @@ def run(folder: Path, sources: dict[str, bytes], observer: Observer | None = Non
 
 
 def proposal_for(tmp_path: Path, sources: dict[str, str | bytes] | str | bytes) -> Proposal:
-    """Return the patch for files in ``tmp_path/code``. A single source is ``train.py``."""
+    return propose(*observed(tmp_path, sources))
+
+
+def observed(
+    tmp_path: Path, sources: dict[str, str | bytes] | str | bytes
+) -> tuple[list[Stack], dict[str, bytes]]:
+    """Return the stacks of a run of files in ``tmp_path/code``, and the files. A single source is ``train.py``."""
     named = sources if isinstance(sources, dict) else {"train.py": sources}
     contents = {
         name: textwrap.dedent(text).lstrip("\n").encode() if isinstance(text, str) else text
@@ -82,4 +89,4 @@ def proposal_for(tmp_path: Path, sources: dict[str, str | bytes] | str | bytes) 
     # The stack of a thread ends before pytest's own loops.
     with ThreadPoolExecutor(1) as pool:
         pool.submit(run, folder, contents, observer).result()
-    return propose(*files.observed(stacks, pack(folder, with_git=False)))
+    return files.observed(stacks, pack(folder, with_git=False))

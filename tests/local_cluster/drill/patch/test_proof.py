@@ -8,17 +8,17 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from distroml.local_cluster.drill import verdicts
+from distroml.local_cluster.drill import landmarks, verdicts
+from distroml.local_cluster.drill.landmarks import Landmarks
 from distroml.local_cluster.drill.patch import proof
-from distroml.local_cluster.drill.patch.proposal import Change, Proposal
+from distroml.local_cluster.drill.patch.proposal import Change, Proposal, propose, rounds
 from distroml.local_cluster.drill.patch.sources import Mark
 from distroml.local_cluster.drill.records import Protection, Run
 from distroml.local_cluster.drill.text import lines_of
-from tests.local_cluster.drill.test_verdicts import calm, killed
+from tests.local_cluster.drill.patch.observing import observed
+from tests.local_cluster.drill.test_verdicts import calm, killed, restored
 
 ROOT = Path("/code")
-DROPPED = "[0] distroml: a start made no step, so the script goes on from its own state"
-RESUMED = "[0] distroml: the state of step 5 comes from memory"
 
 
 def proposal(file: str = "train.py") -> Proposal:
@@ -33,7 +33,7 @@ def shown(patch: verdicts.Patch) -> str:
 
 @pytest.mark.parametrize("save", [4, 5])
 def test_the_same_bits_and_at_most_one_step_prove_it(save: int) -> None:
-    patch = proof.judge(proposal(), ROOT, calm(), replace(killed(save=save), log=[RESUMED]))
+    patch = proof.judge(proposal(), ROOT, calm(), [restored(killed(save=save))], Landmarks())
     assert (patch.proved, patch.reason, patch.lines) == (True, "", ["train.py:1 distroml.batches"])
     assert "--apply" in shown(patch)
     assert "DISTROML_SNAPSHOT_EVERY" in shown(patch)
@@ -43,10 +43,10 @@ def test_the_same_bits_and_at_most_one_step_prove_it(save: int) -> None:
 @pytest.mark.parametrize(
     ("run", "words"),
     [
-        (replace(killed(save=3), log=[RESUMED]), "repeated 2 steps"),
+        (restored(killed(save=3)), "repeated 2 steps"),
         (
-            replace(killed("other", 5), log=[RESUMED, "[1] distroml: the batch differs"]),
-            "other weights: the batch differs",
+            restored(killed("other", 5), differs="batch 3"),
+            "other weights: batch 3",
         ),
         (
             replace(
@@ -59,23 +59,57 @@ def test_the_same_bits_and_at_most_one_step_prove_it(save: int) -> None:
             "Before the kill, the patched program failed: exit code 1 (ModuleNotFoundError: distroml)",
         ),
         (
-            replace(killed(save=5), log=[RESUMED, "[0] RuntimeError: size", DROPPED]),
-            "from its own state (RuntimeError: size)",
+            replace(
+                restored(killed(save=5), dropped="a start made no step"), log=["RuntimeError: size"]
+            ),
+            "a start made no step (RuntimeError: size)",
         ),
-        (replace(killed("", 5), log=[RESUMED]), "could not be read"),
+        (restored(killed("", 5)), "could not be read"),
     ],
     ids=["steps", "weights", "own save", "failed", "dropped", "unread"],
 )
 def test_a_failed_proof_gives_the_reason_of_its_run(run: Run, words: str) -> None:
-    patch = proof.judge(proposal(), ROOT, calm(), run)
+    patch = proof.judge(proposal(), ROOT, calm(), [run], Landmarks())
     assert not patch.proved
     assert words in patch.reason
     assert "does not recommend" in shown(patch)
     assert "--apply" not in shown(patch)
 
 
+@pytest.mark.parametrize(
+    ("script", "is_whole", "outcome"),
+    [
+        ("for epoch in range(9):\n for x in short: opt.step()", False, (True, True)),
+        ("while True:\n for i, x in enumerate(short): opt.step()", False, (True, True)),
+        ("for epoch in range(1):\n for x in long: opt.step()", False, (True, True)),
+        ("for epoch in range(9):\n for x in long: opt.step()", False, (True, False)),
+        ("for epoch in range(9):\n for x in Loader(7): opt.step()", False, (True, False)),
+        ("for epoch in iter([0]):\n for x in Loader(9): opt.step()", True, (True, True)),
+        (
+            "for task in range(2):\n for epoch in range(9):\n  for x in short: opt.step()",
+            False,
+            (False, False),
+        ),
+    ],
+    ids=["epochs", "while", "one epoch", "long epochs", "early kill", "ended", "third loop"],
+)
+def test_a_patch_is_proved_only_beyond_the_first_round(
+    tmp_path: Path, script: str, is_whole: bool, outcome: tuple[bool, bool]
+) -> None:
+    seen = observed(tmp_path, script)
+    marks = replace(landmarks.of_run(calm(), rounds(*seen)), is_whole=is_whole)
+    patch = proof.judge(propose(*seen), ROOT, calm(), [restored(killed(save=5))], marks)
+    assert (patch.held, patch.proved) == outcome
+    assert ("first round of the loop at train.py:1" in shown(patch)) != patch.proved
+
+
+def test_a_patch_must_hold_in_each_of_its_kills() -> None:
+    runs = [restored(killed(save=5)), restored(killed("other", 5))]
+    assert not proof.judge(proposal(), ROOT, calm(), runs, Landmarks()).held
+
+
 def test_only_an_unprotected_script_gets_a_patch() -> None:
-    runs = killed(), replace(killed(save=5), log=[RESUMED]), killed(save=3), killed(save=0)
+    runs = killed(), restored(killed(save=5)), killed(save=3), killed(save=0)
     wanted = [proof.is_unprotected(calm(), verdicts.judge(calm(), run)) for run in runs]
     assert wanted == [False, False, True, True]
 

@@ -130,9 +130,7 @@ def install() -> None:
     if (orders := os.environ.get(DRILL)) and table.DRILL.is_on:
         from .drill import recorder
 
-        recorder.install(
-            orders, imports, gate, lambda: current.own_count() if current.own_count else None
-        )
+        current.tell_drill = recorder.install(orders, imports, current, gate).note
     imports.install()
     line.tell("Started", os.getpid())
     if sources is not None:
@@ -198,6 +196,7 @@ class Rank:
         """The active risks to recovery in place, as (reason, advice) by reporting source, oldest first."""
         self.own_count: Callable[[], int] | None = None
         """A callback that returns the number of completed steps, if the script's loop counts them itself."""
+        self.tell_drill: Callable[[str, str], None] | None = None
 
     @property
     def is_dry(self) -> bool:

@@ -395,12 +395,10 @@ class ProcessManager:
             self._launchers_launch(self.launcher, join) if self.launcher else self._own_launch(join)
         )
         environment = launch.environment
-        # A drill would take the steps of a rehearsal for the script's.
         if (
             self.wants_standby
             and self._is_on(table.REHEARSAL.name)
             and rehearsal_delay_s(environment) < math.inf
-            and line.DRILL not in environment
         ):
             greeting = self.launcher.greeting if self.launcher else None
             has_spares = greeting.takes_spares if greeting else self._plan.spec.resources.spares > 0

@@ -14,6 +14,7 @@ import hashlib
 import io
 import json
 import os
+import re
 import sys
 import time
 import weakref
@@ -21,6 +22,7 @@ import weakref
 from ..hooks.features import STEERS
 from ..hooks.table import DRILL
 from ..line import DIRECTORY, FILE_CLOCK, FILES
+from ..workdir import events
 from .rounds import Observer
 
 TYPE_CHECKING = False
@@ -29,6 +31,8 @@ if TYPE_CHECKING:
     from typing import Any
 
     from ..hooks.imports import Imports
+    from ..hooks.wrappers import Call
+    from ..rank import Rank
     from ..standby.gate import Gate
 
 SAMPLED_ELEMENTS = 1024
@@ -36,24 +40,24 @@ SAMPLED_ELEMENTS = 1024
 CHUNK_ELEMENTS = 2**24
 """The number of elements copied from a device at a time."""
 SAVE_SUFFIXES = (".bin", ".ckpt", ".distcp", ".npz", ".pkl", ".pt", ".pth", ".safetensors", ".tar")
+_DISPOSABLE = re.compile(
+    r"^/(dev|proc)/|/(tmp\w{8}|(pymp-|distroml-launcher-|torchinductor_)[^/]*|\.triton)(/|$)"
+)
+"""The paths of devices, of Python's and the launcher's temporary files, and of compilers' caches."""
+POLL_S = 0.02
 
 
-def install(
-    orders: str, imports: Imports, gate: Gate | None, loop_step: Callable[[], int | None]
-) -> None:
-    """Install the drill's hooks and seeds in this process, as configured by the JSON in ``orders``.
-
-    Args:
-        loop_step: returns the number of the current step, if the script's loop reports one.
-    """
+def install(orders: str, imports: Imports, rank: Rank, gate: Gate | None) -> Recorder:
+    """Install the drill's hooks and seeds in this process, as configured by the JSON in ``orders``."""
     settings = json.loads(orders)
-    # A patched script must number its steps as the unchanged one does, which has no loop that counts them.
     DRILL.note("optimizer-step", STEERS)
-    recorder = Recorder(settings, (lambda: None) if settings["is_patched"] else loop_step)
+    recorder = Recorder(settings, rank, "warm" if rank.rehearsal else "standby" if gate else "cold")
     imports.after("torch.optim.optimizer", recorder.watch_optimizers)
     imports.after(
         "torch.autograd", lambda module: DRILL.steer(module, "backward", recorder.backward)
     )
+    if settings["stacks"]:
+        imports.after("torch", recorder.watch_landmarks)
     if gate is None:
         recorder.check_saves()
     else:
@@ -63,13 +67,18 @@ def install(
         imports.after("random", lambda module: module.seed(seed))
         imports.after("numpy.random", lambda module: module.seed(seed))
         imports.after("torch", lambda module: module.manual_seed(seed))
+    return recorder
 
 
 class Recorder:
     """A recorder of one process's steps, which numbers them consistently across restarts."""
 
-    def __init__(self, orders: dict[str, Any], loop_step: Callable[[], int | None]) -> None:
-        self._orders, self._loop_step = orders, loop_step
+    def __init__(self, orders: dict[str, Any], hooks: Rank, start: str) -> None:
+        self._orders, self._hooks, self._start = orders, hooks, start
+        self._last_step: int = orders["steps"]
+        self._is_evaluating = False
+        self._written: set[str] = set()
+        """The files that the script has changed in the steps that the user has asked for."""
         self._folder, self._began_ns = os.getcwd(), time.clock_gettime_ns(FILE_CLOCK)
         self._optimizers: weakref.WeakSet[Any] = weakref.WeakSet()
         self._active: dict[int, Any] = {}
@@ -85,7 +94,7 @@ class Recorder:
         """The optimizers' own step count after the last update in this process."""
         self._kill_step: int | None = orders["kill_step"]
         self._missing: list[str] = []
-        code = os.path.join(os.environ[DIRECTORY], FILES)
+        code = orders["code"] or os.path.join(os.environ[DIRECTORY], FILES)
         self._observer = Observer(orders["stacks"], code) if orders["stacks"] else None
 
     def watch_optimizers(self, module: Any) -> None:
@@ -101,13 +110,53 @@ class Recorder:
         if hasattr(module, "register_optimizer_step_pre_hook"):  # from torch 2.0 on
             DRILL.steer(module.Optimizer, "add_param_group", add_group)
 
+    def watch_landmarks(self, torch: Any) -> None:
+        """Record the evaluations, saves and passes over the training data between steps."""
+
+        def sets_mode(call: Call) -> None:
+            is_off = call.argument(1, "mode") is False
+            if is_off != self._is_evaluating and any(
+                parameter.requires_grad for parameter in call.arguments[0].parameters()
+            ):
+                self._is_evaluating = is_off
+                if is_off and self._step:
+                    self.note("evaluation")
+
+        def begins_pass(_: Call) -> None:
+            if self._step and torch.is_grad_enabled() and not self._is_evaluating:
+                self.note("pass")
+
+        DRILL.observe(torch.nn.Module, "train", sets_mode)
+        DRILL.observe(torch.utils.data.dataloader._BaseDataLoaderIter, "__init__", begins_pass)
+        kinds = set(events.CHANGES) - {events.COMMAND, events.MKDIR}
+        events.subscribe(DRILL, kinds, self._changes, is_first=True)
+
+    def _changes(self, event: events.Event) -> None:
+        """Record a save. In steps that the user has not asked for, stop before a change outside of the drill's copy."""
+        path = event.path and event.real
+        is_own = path.startswith(os.path.dirname(self._orders["records"]) + os.sep)
+        if self._last_step == self._orders["steps"]:
+            self._written.add(path)
+        elif path and not (is_own or path in self._written or _DISPOSABLE.search(path)):
+            self.note("outside", path)
+            _await_kill()
+        if self._step and path.endswith(SAVE_SUFFIXES) and event.kind != events.REMOVE:
+            self.note("save")
+
+    def note(self, kind: str, text: str = "") -> None:
+        """Record an event after the latest step. A process whose state was restored has to find its step again."""
+        self._write(kind, self._step, text=text)
+        if kind == "restored":
+            self._step, self._last_loop_step, self._update_count = 0, None, None
+
     def check_saves(self) -> None:
         """Record which checkpoint files are missing, before the script can change any."""
         self._missing = missing_saves(self._read(), self._folder)
 
     def backward(self, backward: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
         """Run a backward pass, but pause for the kill first if it is due, so that no rank finishes that step."""
-        if self._step + 1 == self._kill_step and len(self._updated) == len(self._active):
+        is_due = self._step + 1 == self._kill_step and len(self._updated) == len(self._active)
+        if is_due and not self._hooks.is_dry:
             last = self._last_loop_step
             self._reach_kill(self._marks(), None if last is None else last + 1)
         return backward(*arguments, **named)
@@ -116,7 +165,7 @@ class Recorder:
         if not self._pid:
             self._begin()
         self._depth += 1  # an optimizer may wrap another
-        if self._depth == 1:
+        if self._depth == 1 and not self._hooks.is_dry:
             self._optimizers.add(optimizer)
             self._before = self._marks()
 
@@ -131,15 +180,17 @@ class Recorder:
 
     def _after_update(self, optimizer: Any, *_: object) -> None:
         self._depth -= 1
-        if self._depth:
+        if self._depth or self._hooks.is_dry:  # a rehearsal's or a discarded step does not count
             return
         self._update_count = self._count_updates()
         if self._before["optimizer_step"] is None:
             self._before["optimizer_step"] = max(0, self._update_count - 1)
         key = id(next(iter(_parameters([optimizer])), None))
         if self._observer and not self._rank:
-            self._observer.updated(key)
-        last, loop_step = self._last_loop_step, self._loop_step()
+            self._observer.updated(key, self._step + (not self._step or key in self._updated))
+        # A patched script must number its steps as the unchanged one does, which has no loop that counts them.
+        count = None if self._orders["is_patched"] else self._hooks.own_count
+        last, loop_step = self._last_loop_step, count() if count else None
         self._active[key], self._last_loop_step = optimizer, loop_step
         if not self._step:
             self._step = self._first_step(loop_step)
@@ -153,9 +204,12 @@ class Recorder:
         self._updated = {key}
         self._write("step", self._step, loop_step=loop_step, missing=self._missing, **self._before)
         self._missing = []
-        if self._step >= self._orders["steps"]:
+        if self._step >= self._last_step:
             self._write("end", self._step, digest=self._whole_digest())
-            _await_kill()
+        while self._step >= self._last_step:  # until the drill ends the run, or allows more steps
+            time.sleep(POLL_S)
+            with io.FileIO(self._orders["last_step"]) as file:
+                self._last_step = int(file.readall())
 
     def _first_step(self, loop_step: int | None) -> int:
         earlier = [record for record in self._read() if "sample" in record]
@@ -175,7 +229,7 @@ class Recorder:
             _await_kill()
 
     def _exit(self) -> None:
-        if os.getpid() == self._pid:
+        if os.getpid() == self._pid and not self._hooks.is_dry:
             self._write("exit", self._step, digest=self._whole_digest())
 
     def _marks(self) -> dict[str, Any]:
@@ -221,7 +275,7 @@ class Recorder:
 
     def _write(self, kind: str, step: int, **fields: object) -> None:
         fields.update(kind=kind, step=step, at_ns=time.time_ns())
-        fields.update(pid=self._pid, rank=self._rank, ranks=self._ranks)
+        fields.update(pid=os.getpid(), rank=self._rank, ranks=self._ranks, start=self._start)
         # A file from open() would be mistaken for a log of the script, which a recovery rewinds.
         with io.FileIO(self._orders["records"], "a") as file:
             file.write(json.dumps(fields).encode() + b"\n")

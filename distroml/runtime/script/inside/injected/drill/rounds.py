@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from types import FrameType
     from typing import Any
 
-MAX_OPTIMIZERS, MAX_UPDATES = 4, 256
+MAX_OPTIMIZERS, MAX_UPDATES = 4, 16_384
 """The number of optimizers that are observed, and of updates for each."""
 MAX_PARTS = 4
 """The number of a container's items that identify it."""
@@ -53,23 +53,24 @@ class Observer:
         """Record the stack if ``optimizer`` is one of the first to be made."""
         if id(optimizer) not in self._made and len(self._made) < MAX_OPTIMIZERS:
             self._made.append(id(optimizer))
-            self._record(None)
+            self._record(None, 0)
 
-    def updated(self, key: int) -> None:
-        """Record the stack after an update by the optimizer that ``key`` stands for."""
+    def updated(self, key: int, step: int) -> None:
+        """Record the stack after an update in ``step`` by the optimizer that ``key`` stands for."""
         if key in self._updates or len(self._updates) < MAX_OPTIMIZERS:
             self._updates[key] = self._updates.get(key, 0) + 1
             if self._updates[key] <= MAX_UPDATES:
-                self._record(key)
+                self._record(key, step)
 
-    def _record(self, key: int | None) -> None:
+    def _record(self, key: int | None, step: int) -> None:
         with contextlib.suppress(Exception):  # an observation must not fail the run
             self._serials = {
                 at: pair for at, pair in self._serials.items() if pair[0]() is not None
             }
             frames = [self._describe(frame) for frame in _frames()][::-1]
+            stack = {"optimizer": key, "step": step, "frames": frames}
             with io.FileIO(self._path, "a") as file:
-                file.write(json.dumps({"optimizer": key, "frames": frames}).encode() + b"\n")
+                file.write(json.dumps(stack).encode() + b"\n")
 
     def _describe(self, frame: FrameType) -> dict[str, Any]:
         code = frame.f_code

@@ -209,5 +209,6 @@ DRILL = _feature(
     "drill",
     "Records the steps that `distroml drill` compares, and kills a rank at the chosen one.",
     needs="steps",
+    observes="Module.train _BaseDataLoaderIter.__init__",
     steers="optimizer-step torch.autograd.backward Optimizer.add_param_group",
 )

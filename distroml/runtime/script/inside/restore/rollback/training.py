@@ -384,6 +384,7 @@ class Training:
                 places = self._review.places() if self.is_from_store else None
                 self._files.roll_back(saved, self._step, places)
             self.say(f"the state of step {label.step} comes from {self.source}")
+            log.tell_drill("restored")
             self._review.apply(label.step)
             self._review.inherit()
             self._review.close()
@@ -637,6 +638,7 @@ class Training:
 
     def _go_without(self, reason: str) -> None:
         self.say(f"{reason}, so the script goes on from its own state")
+        log.tell_drill("dropped", reason)
         self._snapshots.clear()
         if self._files:
             self._files.go_on()

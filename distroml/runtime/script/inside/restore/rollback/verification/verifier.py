@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 
 import torch
 
+from distroml.runtime.script.inside import log
 from distroml.runtime.script.inside.restore.rollback.blobs.tensors import Captured, State
 from distroml.runtime.script.inside.restore.rollback.network.peers import Peers
 from distroml.runtime.script.inside.restore.rollback.plans import Attempt, Digest
@@ -231,6 +232,8 @@ class Verifier:
         comparison, self._comparison = self._comparison, None
         if comparison is None or comparison.verdict is None:
             return
+        if difference := verdicts.first_difference(comparison.verdict):
+            log.tell_drill("differs", difference)
         if comparison.verdict.findings or not comparison.is_kept:
             count, is_exact = len(self._peers.ranks), _has_exact_kernels()
             self._say(verdicts.line(comparison.verdict, comparison.step, count, is_exact=is_exact))
