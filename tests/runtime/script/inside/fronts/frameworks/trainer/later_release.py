@@ -8,8 +8,8 @@ import os
 import sys
 from collections.abc import Callable
 
+from distroml.runtime.script.inside import fronts
 from distroml.runtime.script.inside.injected.hooks.table import IN_PLACE
-from distroml.runtime.script.inside.restore import replay as in_place
 
 
 def _change_first(install: Callable[[], None]) -> None:
@@ -24,4 +24,4 @@ def _change_first(install: Callable[[], None]) -> None:
     install()
 
 
-IN_PLACE.steer(in_place, "install", _change_first)
+IN_PLACE.steer(fronts, "install", _change_first)
