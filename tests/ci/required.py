@@ -22,6 +22,8 @@ REQUIRED = {
     "a plain script's recovery": "launcher/test_run.py::test_a_standby_process_takes_over",
     "a recovery on several hosts": "launcher/rendezvous/test_hosts.py::test_a_late_third_host",
     "a recovery with distroml.steps": "launcher/test_recovery.py::test_a_sharded_script",
+    "a warm recovery with --in-place": r"runtime/script/inside/restore/rollback/warm/test_recovery.py::test_in_place_takes_nothing\w+\[ddp]",
+    "a sharded recovery with --in-place": r"programs/test_sharded.py::test_a_killed_rank\w+\[accelerate-fsdp2]",
     "Trainer's recovery in place": rf"{_PROGRAMS}\[trl-sft-lora]",
     "Lightning's recovery in place": rf"{_PROGRAMS}\[lightning-boring]",
     "Accelerate's recovery in place": "runtime/script/inside/fronts/frameworks/accelerate/test_recovery.py::test_kills_at_random",

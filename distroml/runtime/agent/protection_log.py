@@ -58,7 +58,8 @@ class Announcer:
             return []
         lines = []
         if risk and add_kind(self._risks, risk.reason):
-            lack = NOT_IN_PLACE if job.spec.in_place else NO_SNAPSHOTS
+            has_loop = any(fact.script and fact.script.has_loop for fact in ranks)
+            lack = NOT_IN_PLACE if job.spec.in_place and not has_loop else NO_SNAPSHOTS
             lines.append(f"distroml: {lack}: {risk.reason}; {risk.advice}")
         write = protection.state_write
         if write and write.is_estimate and not write.fits and add_kind(self._risks, _TOO_SLOW):

@@ -1,5 +1,6 @@
 """Which lines a job's log gets about what a failure would cost."""
 
+import pytest
 from msgspec.structs import replace
 
 from distroml.model.layout.script_facts import Recovery, Risk, ScriptFact, StoredSave
@@ -34,8 +35,10 @@ def test_a_flapping_risk_is_named_once_and_hides_no_new_one():
     assert len(lines_for(Risk("it has a socket"))) == 2
 
 
-def test_a_script_that_has_not_asked_for_recovery_in_place_is_told_of_its_snapshots():
-    job, ranks = script_job("a", replace(HOLDS, risk=Risk("it zips", "do not")))
+@pytest.mark.parametrize("in_place", [False, True])
+def test_a_marked_loop_is_told_of_its_snapshots(in_place):
+    fact = replace(HOLDS, risk=Risk("it zips", "do not"), has_loop=True)
+    job, ranks = script_job("ab", fact, fact, in_place=in_place)
     assert Announcer().lines(job, ranks, 0)[0] == (
         "distroml: this script takes no snapshots in memory: it zips; do not"
     )

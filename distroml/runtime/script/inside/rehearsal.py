@@ -36,7 +36,7 @@ def offer(recording: bytes) -> None:
 
 def decline(reason: str) -> None:
     """Withdraw the recording, or say why there will be none, as "reason; advice"."""
-    if (rank := log.this_rank()) is not None and is_wanted():
+    if (rank := log.this_rank()) is not None and is_wanted() and not is_rehearsing():
         rank.tell("Recorded", reason)
 
 

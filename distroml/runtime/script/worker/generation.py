@@ -242,11 +242,10 @@ class Membership:
         )
         is_survivor = manager.program is not None and not warm.holds_script
         own_offer = self._endpoints.offer(self.progress.saves, is_survivor, manager.last_start)
-        if not self._context.plan.spec.in_place:
-            is_warm, objection = warm.offer(join)
-            own_offer = replace(
-                own_offer, is_warm=is_warm, objection=objection, is_held=warm.holds_script
-            )
+        is_warm, objection = warm.offer(join)
+        own_offer = replace(
+            own_offer, is_warm=is_warm, objection=objection, is_held=warm.holds_script
+        )
         own_offer = replace(
             own_offer, local_rank=manager.local_rank, has_fallen_back=manager.has_fallen_back
         )
@@ -262,9 +261,7 @@ class Membership:
         self._context.keeper.rank_info = partial(
             rank_info_of, join, self._context.plan.spec, offers[0].store, offers
         )
-        is_warm = not self._context.plan.spec.in_place and warm.settle(
-            join, offers, self._while_preparing, self._kill
-        )
+        is_warm = warm.settle(join, offers, self._while_preparing, self._kill)
         offers, script_join = self._survival.decide(offers)
         server = offers[join.nodes.index(self._context.plan.node)].files if join.nodes else ""
         place = Handover(server=server, role=role, local_rank=script_join.local_rank)

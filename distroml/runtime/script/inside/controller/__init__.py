@@ -19,13 +19,13 @@ from distroml.runtime.script.inside.controller import resuming
 from distroml.runtime.script.inside.controller.replay import ReplayWithSnapshots
 from distroml.runtime.script.inside.controller.resuming import OwnSave
 from distroml.runtime.script.inside.controller.rollback import Rollback
+from distroml.runtime.script.inside.groups.recorded import replay_if_rehearsing
 from distroml.runtime.script.inside.options import options_in
 from distroml.runtime.script.inside.restore.replay.loop import ResumePoint
 from distroml.runtime.script.inside.restore.replay.session import session
 from distroml.runtime.script.inside.restore.rollback.training import Training
 from distroml.runtime.script.inside.restore.rollback.warm import loop as warm
 from distroml.runtime.script.inside.restore.rollback.warm.loop import WarmLoop
-from distroml.runtime.script.inside.restore.rollback.warm.recorded import replay_if_rehearsing
 from distroml.runtime.script.inside.state import alone
 from distroml.runtime.script.inside.state.capture.byte_logs import ByteLog
 from distroml.runtime.script.inside.state.capture.stateful import Accessors, Stateful

@@ -12,7 +12,7 @@ import torch.distributed as c10d
 from torch.distributed import distributed_c10d
 
 from distroml.runtime.script.inside.groups import tables
-from distroml.runtime.script.inside.groups.plain import PlainGroups
+from distroml.runtime.script.inside.groups.plain import plain_groups
 from distroml.runtime.script.inside.groups.wrapper import GroupWrapper, Names
 from distroml.runtime.script.inside.injected.hooks.table import MEMORY
 from distroml.runtime.training import torch_compat
@@ -49,14 +49,12 @@ class NewGroup:
     def wrapped(
         self,
         guard: AbstractContextManager[bool],
-        plain_groups: PlainGroups,
         make_wrapper: Callable[[c10d.ProcessGroup | None, c10d.Store], GroupWrapper],
     ) -> Made:
         """Make the group as a wrapper.
 
         Args:
             guard: is held while the plain group is made, and yields whether the other ranks are there for that.
-            plain_groups: gets the plain group.
         """
         with guard as has_plain:
             if has_plain:

@@ -54,3 +54,6 @@ def _abort(group: c10d.ProcessGroup) -> None:
     ctypes.pythonapi.Py_IncRef(ctypes.py_object(group))
     with inside_torch(), suppress(RuntimeError):  # not every backend can abort
         group.abort()
+
+
+plain_groups = PlainGroups()

@@ -502,7 +502,7 @@ class Rank:
             sys.stderr.write(
                 "distroml: this script starts its own ranks, and each worker runs all of them; you probably want --workers 1\n"
             )
-        if REHEARSES in os.environ and IN_PLACE not in os.environ and "distroml" in sys.modules:
+        if REHEARSES in os.environ and "distroml" in sys.modules:
             meet = _with_detachable_groups(meet)
         try:
             return meet(*arguments, **named)

@@ -22,7 +22,7 @@ from distroml.common.host.process_tree import descendants_of
 from distroml.common.text.losses import MAX_KINDS
 from distroml.errors import InvalidSpec
 from distroml.model.layout.script_facts import Risk
-from distroml.model.layout.script_plan import Observed
+from distroml.model.layout.script_plan import Front, Observed
 from distroml.runtime.script.inside import fronts
 from distroml.runtime.script.inside.injected import line
 from distroml.runtime.script.inside.injected.sources import MAX_FILES
@@ -205,6 +205,11 @@ class Program:
         self._gate: int | None = None
         self._exit_code: int | None = None
         self._yielding: Yielding | None = None
+
+    @property
+    def has_loop(self) -> bool:
+        """Whether the script has come to a marked loop, or to ``distroml.steps``."""
+        return self.observed.front is Front.LOOP
 
     def file(self, name: str) -> Path:
         return self.generation_lock.directory / name

@@ -59,6 +59,7 @@ class RecoveryEvidence:
             is_launched=is_launched,
             has_state_dir=is_launched and STATE_SOCKET in program.launch.environment,
             has_framework=program.has_framework,
+            has_loop=program.has_loop,
             other_save=other,
             plan=_plan(program, fact),
         )
@@ -93,8 +94,16 @@ class RecoveryEvidence:
                 is_interval_estimate=program.is_interval_estimate,
                 rereading_s=_long_rereading_s(program),
             )
+        is_late = time.monotonic() - self._began_s >= UNSEEN_STEPS_S
+        is_shown = (
+            progress.stepped_s is not None or has_ended or is_late or save != self._first_save
+        )
+        if survival.is_plain and not is_shown and program.observed.front is Front.NONE:
+            return ScriptFact(save=save, resumption=resumption)  # a marked loop may still come
         return ScriptFact(
-            recovery=self._recovery(program, progress, survival, has_ended=has_ended),
+            recovery=self._recovery(
+                program, progress, survival, has_ended=has_ended, is_shown=is_shown
+            ),
             risk=risk,
             save=save,
             resumption=resumption,
@@ -114,7 +123,13 @@ class RecoveryEvidence:
         return ["; ".join(filter(None, warning)) for warning in warnings]
 
     def _recovery(
-        self, program: Program, progress: ScriptProgress, survival: Survival, *, has_ended: bool
+        self,
+        program: Program,
+        progress: ScriptProgress,
+        survival: Survival,
+        *,
+        has_ended: bool,
+        is_shown: bool,
     ) -> Recovery:
         has_stepped = progress.stepped_s is not None
         if program.elastic_loop is not None:
@@ -124,8 +139,6 @@ class RecoveryEvidence:
             return Recovery.SURVIVORS if is_past_the_first or has_ended else Recovery.UNKNOWN
         if survival.in_place:
             return Recovery.RESTART if progress.fallback or has_ended else Recovery.UNKNOWN
-        is_late = time.monotonic() - self._began_s >= UNSEEN_STEPS_S
-        is_shown = has_stepped or has_ended or is_late or self._save != self._first_save
         return Recovery.RESTART if is_shown else Recovery.UNKNOWN
 
     def _newest_save(self, progress: ScriptProgress) -> StoredSave | None:

@@ -134,7 +134,7 @@ class Survival:
         fallback = why_not_in_place(
             self._progress, has_attached=self._relay.was_used, has_ended=has_ended
         )
-        self._manager.has_fallen_back = bool(fallback)
+        self._manager.has_fallen_back = bool(fallback) or program.has_loop
         reason, _, advice = fallback.partition("; ")
         return Risk(reason, advice) if fallback else program.risk
 

@@ -163,8 +163,14 @@ class WarmRecovery:
         return program.launch == self._manager.launch_of(join)
 
     def _has_warm_standby(self, join: Join) -> bool:
+        """Return whether a process has rehearsed a loop. One that has rehearsed a framework can only join survivors."""
         rehearsal = self._manager.standby.rehearsal
-        return rehearsal.program is not None and rehearsal.is_warm(self._manager.launch_of(join))
+        program = rehearsal.program
+        return (
+            program is not None
+            and rehearsal.is_warm(self._manager.launch_of(join))
+            and program.has_loop
+        )
 
     def _await_boundary(self, check: Callable[[], None]) -> bool:
         """Make the survivor discard its step, and return whether it has come to its boundary in time."""

@@ -47,6 +47,7 @@ from distroml.runtime.script.inside.fronts.loops.rounds import signs_of
 from distroml.runtime.script.inside.fronts.loops.sites import Site
 from distroml.runtime.script.inside.fronts.loops.updates import Updates
 from distroml.runtime.script.inside.groups.detachable.link import link
+from distroml.runtime.script.inside.groups.recorded import replay_if_rehearsing
 from distroml.runtime.script.inside.injected.hooks.features import STEERS
 from distroml.runtime.script.inside.injected.hooks.table import MEMORY
 from distroml.runtime.script.inside.restore.rollback import training as trainings
@@ -54,7 +55,6 @@ from distroml.runtime.script.inside.restore.rollback.blobs.tensors import State
 from distroml.runtime.script.inside.restore.rollback.kept.starts.review import end_setup
 from distroml.runtime.script.inside.restore.rollback.training import Training, report
 from distroml.runtime.script.inside.restore.rollback.warm.loop import WarmLoop
-from distroml.runtime.script.inside.restore.rollback.warm.recorded import replay_if_rehearsing
 from distroml.runtime.script.inside.state.capture.randomness import Randomness
 from distroml.runtime.script.inside.state.counting import iterators_that_wait
 from distroml.runtime.script.inside.state.edits import edit

@@ -19,7 +19,7 @@ from distroml.runtime.script.inside.groups.detachable.recording import NotRecord
 from distroml.runtime.script.inside.groups.detachable.taint import Taint
 from distroml.runtime.script.inside.groups.detachable.work import Work
 from distroml.runtime.script.inside.groups.hooks import Made, NewGroup
-from distroml.runtime.script.inside.groups.plain import PlainGroups
+from distroml.runtime.script.inside.groups.plain import plain_groups
 from distroml.runtime.training import torch_compat
 from distroml.runtime.training.communication.backends.sockets import open_sockets, shut_down
 
@@ -35,6 +35,10 @@ class Link:
         self.taint = Taint()
         self.is_recording = True
         self.is_dry = False
+        self.is_replayed = False
+        """Whether replay makes the groups and answers their calls, as under ``--in-place`` until a marked loop begins."""
+        self.opening: dict[Any, list[Any]] | None = None
+        """What replay had journaled when it was left in the setup, until a loop offers its recording."""
         self.sends_weights = False
         """Whether torch is broadcasting a model's tensors, as DDP does at its start."""
         self.obstacle = ""
@@ -48,7 +52,6 @@ class Link:
         self._unmarked_updates = 0
         self._made: dict[DetachableGroup, NewGroup] = {}
         self._sockets: set[str] = set()
-        self._plain_groups = PlainGroups()
 
     @property
     def is_in_dry_step(self) -> bool:
@@ -66,6 +69,11 @@ class Link:
         return self.names, self.count
 
     @property
+    def has_seen_groups(self) -> bool:
+        """Whether the script has made groups, and could have come to a marked loop at that time."""
+        return self.count > 0
+
+    @property
     def has_only_own_groups(self) -> bool:
         return all(group in self._made for group in list(torch_compat.known_groups.pg_map))
 
@@ -81,19 +89,26 @@ class Link:
 
         def make_wrapper(plain: c10d.ProcessGroup | None, store: c10d.Store) -> DetachableGroup:
             group = DetachableGroup(self, (new.rank, new.size), store, new.names)
-            self._made[group] = new
             if plain is not None:
                 group.attach(plain)
             return group
 
-        guard = nullcontext(False) if self.is_dry else self._connecting()
-        return new.wrapped(guard, self._plain_groups, make_wrapper)
+        if self.is_replayed:  # replay's hook lies beneath this one, and its groups can detach too
+            with self._connecting():
+                made = new.plain()
+        else:
+            made = new.wrapped(
+                nullcontext(False) if self.is_dry else self._connecting(), make_wrapper
+            )
+        if isinstance(made[0], DetachableGroup):
+            self._made[made[0]] = new
+        return made
 
     def shut_down(self, group: DetachableGroup) -> None:
         """Forget a group that the script has destroyed."""
         self._made.pop(group, None)
         if group.plain is not None:
-            self._plain_groups.shut_down(group.plain)
+            plain_groups.shut_down(group.plain)
 
     @contextmanager
     def _connecting(self) -> Iterator[bool]:
@@ -148,7 +163,7 @@ class Link:
 
     def give_up(self, reason: str) -> None:
         """Leave all further calls to torch, since the groups cannot detach."""
-        self.obstacle = self.obstacle or reason
+        self.obstacle, self.opening = self.obstacle or reason, None
         if self.is_dry:
             rehearsal.refuse(self.obstacle)
 
@@ -169,7 +184,7 @@ class Link:
     def detach(self) -> None:
         """Answer with stand-ins from now on, and free every thread that waits for another rank."""
         self.is_dry, sockets, self._sockets = True, self._sockets, set()
-        with self._plain_groups.aborting():
+        with plain_groups.aborting():
             shut_down(frozenset(sockets))
 
     def attach(self, store: c10d.Store) -> None:
@@ -183,7 +198,7 @@ class Link:
                 plain, own_store = new.plain(store, timeout=group.timeout, pg_tag=None)
             tables.unregister(plain)
             new.register(group, own_store)
-            self._plain_groups.add(plain)
+            plain_groups.add(plain)
             group.attach(plain)
         for group, device in devices.items():
             group.bound_device_id = device

@@ -19,6 +19,7 @@ from torch import Tensor
 from torch.futures import Future
 
 from distroml.errors import DistroMLError
+from distroml.runtime.script.inside.groups.detachable.link import link
 from distroml.runtime.script.inside.restore.replay.collectives.device_sum import MAX_BATCH_BYTES
 from distroml.runtime.script.inside.restore.replay.collectives.journal import (
     OPENING,
@@ -175,6 +176,12 @@ class Channel:
             with self._running:  # another thread may still be delivering the last result
                 pass
 
+    def leave(self) -> None:
+        """Leave all further collectives to torch's own group. The queue must be empty on all ranks."""
+        if not self.has_fallen_back and self.name == WORLD and self._transport is not None:
+            self._transport.release_devices()
+        self.has_fallen_back = True
+
     def leave_together(self) -> None:
         """Wait for all ranks after the last collective, then disconnect the GPUs.
 
@@ -238,6 +245,10 @@ class Channel:
             return self._alone(operation).clone()
         if loop.is_joining:
             entry = self._setup_entry(operation)
+            if link.is_dry and entry and entry.result is None and operation.root != self.rank:
+                link.taint.add(
+                    []
+                )  # the caller then marks the weights, which were too large to keep
         else:
             if not self._completed:
                 with nullcontext() if call.ready is None else _beside_backward(call):

@@ -119,7 +119,7 @@ class Loop:
             snapshots, self._snapshots = self._snapshots, None
             self.reason, self._notes = reason, []
             log.fall_back(reason)
-            self.recorder.withdraw(reason)
+            self.recorder.withdraw(reason, self.member.holdings.journal)
             self.on_fall_back(reason)
             log.count_steps(None)
             self.member.leave()

@@ -29,7 +29,7 @@ from distroml.runtime.control.relay_wire import Waiting
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.control.worker_side.link import end_process
 from distroml.runtime.script.inside import rehearsal
-from distroml.runtime.script.inside.groups.plain import PlainGroups
+from distroml.runtime.script.inside.groups.plain import plain_groups
 from distroml.runtime.script.inside.groups.timeouts import Watchdog, timed_out, was_host_silent
 from distroml.runtime.script.inside.groups.worker_link import (
     ORDER_TIMEOUT_S,
@@ -99,7 +99,6 @@ class Member:
         """
         self.all_keep_state = False
         """Whether each rank of the last rendezvous has a writer for its state."""
-        self.plain_groups = PlainGroups()
         self._obstacle = ""
         """The reason why a failure would currently force a restart, or an empty string."""
         self._changed = threading.Condition()
@@ -323,7 +322,7 @@ class Member:
         old = self.group
         waiting, left_at = Waiting(reason=old.broken or "", pinned=True), old.broken_at
         old.close()
-        with nullcontext() if self._is_new else self.plain_groups.aborting():
+        with nullcontext() if self._is_new else plain_groups.aborting():
             if (group := self._worker.next_group(waiting)) is None:
                 self._restart("a rank's number or the world size has changed")
         self._marks = Marks(left_at=left_at)

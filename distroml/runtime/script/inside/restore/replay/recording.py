@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import pickle
 from contextlib import suppress
-from typing import NamedTuple
 
 from distroml.runtime.script.inside import rehearsal
+from distroml.runtime.script.inside.groups.detachable.link import link
+from distroml.runtime.script.inside.groups.recorded import Recording
 from distroml.runtime.script.inside.restore.replay.collectives.journal import (
-    Entry,
     Journal,
-    Section,
 )
 from distroml.runtime.script.inside.restore.replay.snapshots.snapshot import Snapshots
 from distroml.runtime.script.inside.state.capture import pickling
@@ -20,27 +18,6 @@ DRY_STEPS = 2
 """The number of steps that a rehearsal runs. ``torch.compile`` compiles again if the second has other shapes."""
 MAX_INPUT_BYTES = 24 * 2**20
 """The size limit for the input of a dry step."""
-_FORMAT = b"in place 1\n"
-"""The first bytes of a recording, which tell it from that of another recovery or version."""
-
-
-class InPlaceRecording(NamedTuple):
-    opening: dict[Section, list[Entry]]
-    inputs: list[bytes]
-    """The input of each dry step. It stays pickled until the script has defined its classes."""
-    state_sizes: list[int]
-    """The size in bytes of each trained tensor that a newcomer on CPUs receives."""
-
-    def encode(self) -> bytes:
-        return _FORMAT + pickling.dumps(self)
-
-    @classmethod
-    def of_this_process(cls) -> InPlaceRecording | None:
-        """Return the recording against which this process rehearses a recovery in place, if it does."""
-        if not (rehearsal.is_rehearsing() and (data := rehearsal.recording()).startswith(_FORMAT)):
-            return None
-        recording: InPlaceRecording = pickle.loads(memoryview(data)[len(_FORMAT) :])
-        return recording
 
 
 class Recorder:
@@ -65,11 +42,16 @@ class Recorder:
         if self._boundaries > DRY_STEPS and not self.is_offered and rehearsal.is_wanted():
             inputs, self._inputs, self.is_offered = self._inputs, [], True
             sizes = _state_sizes(boundary, snapshots)
-            rehearsal.offer(InPlaceRecording(journal.opening(), inputs, sizes).encode())
+            Recording(journal.opening(), inputs=inputs, state_sizes=sizes).offer()
 
-    def withdraw(self, reason: str) -> None:
+    def withdraw(self, reason: str, journal: Journal) -> None:
+        """Note that replay ends. If the script is still setting itself up, a marked loop may need its journal."""
         if self.is_offered:
             rehearsal.decline(reason)
+        if self._boundaries:
+            link.give_up("a framework has trained before its first marked loop")
+        elif link.has_seen_groups and not link.obstacle:
+            link.opening = journal.opening()
 
 
 def _state_sizes(boundary: int, snapshots: Snapshots) -> list[int]:

@@ -18,6 +18,8 @@ from torch.nn.parallel import DistributedDataParallel
 from distroml.errors import DistroMLError
 from distroml.runtime.control.relay_wire import ADDRESS_VARIABLE
 from distroml.runtime.script.inside import log, rehearsal
+from distroml.runtime.script.inside.groups.detachable.link import link
+from distroml.runtime.script.inside.groups.recorded import Recording
 from distroml.runtime.script.inside.restore.replay.channel import Channel
 from distroml.runtime.script.inside.restore.replay.collectives.journal import OPENING
 from distroml.runtime.script.inside.restore.replay.collectives.operation import (
@@ -27,7 +29,6 @@ from distroml.runtime.script.inside.restore.replay.collectives.operation import 
 )
 from distroml.runtime.script.inside.restore.replay.loop import Loop, ResumePoint
 from distroml.runtime.script.inside.restore.replay.member import Member
-from distroml.runtime.script.inside.restore.replay.recording import InPlaceRecording
 from distroml.runtime.script.inside.restore.replay.recovery.holdings import WORLD
 from distroml.runtime.script.inside.state.capture import pickling
 from distroml.runtime.script.inside.state.inventory import Inventory
@@ -53,7 +54,7 @@ class Session:
         self.is_between_steps = True
         self.saves = 0
         """The number of saves that all ranks have announced."""
-        self._recording: InPlaceRecording | None = None
+        self._recording: Recording | None = None
         """The recording of a rehearsal, until its end."""
         self._has_begun = False
         self._reason, self._pid = "", 0
@@ -102,8 +103,9 @@ class Session:
         if self._meet_through(member := Member(), address, timeout_s):
             self._begin(member)
 
-    def rehearse(self, recording: InPlaceRecording) -> None:
+    def rehearse(self, recording: Recording) -> None:
         """Run the script as a newcomer, against ``recording``. The rendezvous follows when it needs its resume point."""
+        assert recording.opening is not None
         (member := Member()).rehearse(recording.opening)
         self._begin(member).recorder.is_offered = True
         self._recording = recording
@@ -118,7 +120,7 @@ class Session:
                 yield pickling.loads(data)
 
     def _begin(self, member: Member) -> Loop:
-        self.member, self._pid = member, os.getpid()
+        self.member, self._pid, link.is_replayed = member, os.getpid(), True
         self.loop = loop = Loop(member, lambda: list(self.wrappers))
         log.count_steps(lambda: loop.step + (self._updates > 0))
         return loop
@@ -143,14 +145,30 @@ class Session:
             self._meet_through(loop.member, os.environ.get(ADDRESS_VARIABLE, ""), None)
 
     def fall_back(self, reason: str) -> None:
-        if (loop := self.active_loop) is not None:
+        if (loop := self.active_loop) is not None and link.is_dry:
+            # It rehearses a marked loop, and its rank has left replay here too.
+            loop.reason, loop.is_joining, self._recording = reason, False, None
+            loop.member.is_behind = loop.member.has_recovered = False
+            loop.member.holdings.close()
+            self._leave_channels()
+        elif loop is not None:
             loop.fall_back(reason)
         elif not self.reason and self.loop is None:
             self._reason = reason
             log.fall_back(reason)
 
     def leave(self, reason: str) -> None:
+        """End replay on all ranks at once. Unless a recovery has broken torch's groups, the ``link`` takes over."""
+        for channel in list(self._channels.values()):
+            channel.drain()
         self.fall_back(reason)
+        if not self.has_recovered:
+            self._leave_channels()
+
+    def _leave_channels(self) -> None:
+        link.is_replayed = False
+        for channel in list(self._channels.values()):
+            channel.leave()
 
     def restart(self, reason: str) -> NoReturn:
         if self.member is None:
@@ -257,8 +275,8 @@ class Session:
             return
         self._updates += 1
         self.is_between_steps = True
-        if loop.boundary == OPENING and not loop.is_joining:
-            loop.fall_back("it trains outside of the loop of a supported framework")
+        if loop.boundary == OPENING and (link.is_dry or not loop.is_joining):
+            self.fall_back("it trains outside of the loop of a supported framework")
 
     def meet(self, kind: Kind) -> None:
         """Run an internal barrier with all ranks, unless they have disabled recovery in place."""

@@ -13,7 +13,7 @@ from distroml.runtime.script.inside.groups.detachable.recording import (
     NotRecorded,
     RecordedCalls,
 )
-from distroml.runtime.script.inside.restore.rollback.warm.recorded import LoopRecording
+from distroml.runtime.script.inside.groups.recorded import Recording
 
 LARGE = SMALL_BYTES // 4 + 1
 FROM_RANK_0 = SimpleNamespace(rootRank=0)
@@ -94,4 +94,4 @@ def test_the_small_results_of_a_setup_are_bounded(monkeypatch):
     [([[1, 0], [0, 1]], True), ([[1, 0], [1, 0]], False), ([[1, 0], [0, 1, 2], []], False)],
 )
 def test_only_different_bucket_orders_of_one_length_could_be_swapped(orders, is_similar):
-    assert LoopRecording(RecordedCalls(), ([], 0), orders, None).has_similar_wrappers == is_similar
+    assert Recording(None, buckets=orders).has_similar_wrappers == is_similar

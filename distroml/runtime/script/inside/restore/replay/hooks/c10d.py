@@ -14,14 +14,15 @@ from torch.distributed import constants, device_mesh, distributed_c10d
 
 from distroml.runtime.control.relay_wire import ADDRESS_VARIABLE
 from distroml.runtime.script.inside.groups import hooks as group_hooks
+from distroml.runtime.script.inside.groups.detachable.link import link
 from distroml.runtime.script.inside.groups.hooks import Made, NewGroup
+from distroml.runtime.script.inside.groups.recorded import Recording
 from distroml.runtime.script.inside.groups.worker_link import place_in_environment
 from distroml.runtime.script.inside.injected.hooks.table import IN_PLACE
 from distroml.runtime.script.inside.injected.line import DIRECTORY, is_under_torchrun
 from distroml.runtime.script.inside.restore.replay.hooks import nccl_variables, objects
 from distroml.runtime.script.inside.restore.replay.hooks.group import WaitingGroup, needs_plain_for
 from distroml.runtime.script.inside.restore.replay.hooks.objects import arguments_of
-from distroml.runtime.script.inside.restore.replay.recording import InPlaceRecording
 from distroml.runtime.script.inside.restore.replay.session import session
 
 _MARKER = "in-place"
@@ -46,7 +47,7 @@ def _init_process_group(init: Callable[..., None], /, *arguments: Any, **named: 
     options = arguments_of(init, *arguments, **named)
     if session.member is None and not session.reason:
         address = os.environ.get(ADDRESS_VARIABLE, "")  # a standby process waits here
-        if (recording := InPlaceRecording.of_this_process()) is not None:
+        if (recording := Recording.of_this_process()) and recording.opening is not None:
             _is_first_to_meet()  # so that no later program is
             session.rehearse(recording)
         elif reason := _why_not(address, options):
@@ -133,14 +134,13 @@ def _is_first_to_meet() -> bool:
 
 
 def _new_group(new: NewGroup) -> Made:
-    member, place = session.member, (new.rank, new.size)
+    place = new.rank, new.size
     place = (c10d.get_rank(), c10d.get_world_size()) if c10d.is_initialized() else place
-    if member is None or _is_another_world(*place):
+    if not link.is_replayed or _is_another_world(*place):
         return new.plain()
     if session.is_active:
         nccl_variables.prepare(new.backend, new.named.get("device_id"))
     return new.wrapped(
         session.making_groups(),
-        member.plain_groups,
         lambda plain, _: WaitingGroup(session.channel(new.members), plain, new.names),
     )

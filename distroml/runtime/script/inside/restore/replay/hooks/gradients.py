@@ -55,11 +55,11 @@ Adam may still have to allocate three times that size.
 
 
 class GradientGroup(WaitingGroup):
-    """The process group for the DDP reducer of ``parameters``. It shares the channel of ``group``."""
+    """The process group for the DDP reducer of ``parameters``. It shares the channel and the plain group of ``group``."""
 
     def __init__(self, group: WaitingGroup, parameters: Sequence[Tensor]) -> None:
-        # With the name of a torch backend, DDP's logger would try to look that backend up.
-        super().__init__(group.channel, group.plain, group.names._replace(backend="distroml"))
+        super().__init__(group.channel, group.plain, group.names)
+        self._parent = group
         self._size_bytes = sum(parameter.nbytes for parameter in parameters)
         devices = {parameter.device for parameter in parameters}
         self._device = CPU
@@ -76,6 +76,13 @@ class GradientGroup(WaitingGroup):
         self._expects_backward = self._keeps_in_buckets = False
         self._buckets: set[int] = set()
         """The addresses of the buckets that may hold a journaled sum."""
+
+    def getBackendName(self) -> str:  # noqa: N802
+        # With the name of a torch backend, DDP's logger would try to look that backend up.
+        return "distroml"
+
+    def _of_torch(self, name: str) -> Any:
+        return getattr(self._parent.plain, name)  # a warm recovery replaces it
 
     def keep_sums_in_buckets(self, parameters: Sequence[Tensor]) -> None:
         """Journal large gradient sums directly in DDP's buckets, to save the memory for copies.

@@ -10,7 +10,9 @@ import torch
 import torch.distributed as c10d
 from torch import Tensor
 
-from distroml.runtime.script.inside.groups.wrapper import GroupWrapper, Names
+from distroml.runtime.script.inside.groups.detachable.group import DetachableGroup
+from distroml.runtime.script.inside.groups.detachable.link import link
+from distroml.runtime.script.inside.groups.wrapper import Names
 from distroml.runtime.script.inside.restore.replay.channel import Channel
 from distroml.runtime.script.inside.restore.replay.collectives.operation import (
     REDUCTIONS,
@@ -58,7 +60,7 @@ def covered(prepare: Callable[..., Prepared], name: str = "") -> Callable[..., A
 
     def collective(self: WaitingGroup, *arguments: Any, **named: Any) -> Any:
         def plain() -> Any:
-            return getattr(self.plain, name)(*arguments, **named)
+            return self.without_replay(name)(*arguments, **named)
 
         if self.channel.is_plain:
             return plain()
@@ -88,8 +90,10 @@ def _note_device(arguments: Sequence[Any]) -> None:
         use_device(first.device)
 
 
-class WaitingGroup(GroupWrapper):
+class WaitingGroup(DetachableGroup):
     """A process group whose collectives wait for a lost rank's replacement instead of failing.
+
+    Nobody knows yet which front will come when it is made. If that is a marked loop, it goes on as a detachable group.
 
     Args:
         plain: torch's own group, or None in a process that has joined survivors.
@@ -97,25 +101,24 @@ class WaitingGroup(GroupWrapper):
 
     def __init__(self, channel: Channel, plain: c10d.ProcessGroup | None, names: Names) -> None:
         store = c10d.HashStore() if plain is None else torch_compat.store_of(plain)
-        super().__init__((channel.rank, len(channel.members)), store, names)
+        super().__init__(link, (channel.rank, len(channel.members)), store, names)
         self.channel = channel
         if plain is not None:
             self.attach(plain)
 
     def getBackendName(self) -> str:  # noqa: N802
-        return self.names.backend
+        return super().getBackendName() if link.is_dry else self.names.backend
 
     def note_timeout(self, timeout: timedelta) -> None:
-        self.channel.timeout_s = timeout.total_seconds()
+        self.timeout, self.channel.timeout_s = timeout, timeout.total_seconds()
 
     def group_for_batch(self, message: c10d.P2POp) -> c10d.ProcessGroup | None:
         needs_plain_for("batch_isend_irecv")
-        return self.plain
+        return super().group_for_batch(message) if link.has_seen_groups else self.plain
 
     def shutdown(self) -> None:
         self.channel.drain()
-        if self.plain is not None and session.member is not None:
-            session.member.plain_groups.shut_down(self.plain)
+        super().shutdown()
 
     @torch_compat.never_compiled
     def uncovered(self, name: str, what: str, *arguments: Any, **named: Any) -> Any:
@@ -123,7 +126,11 @@ class WaitingGroup(GroupWrapper):
         needs_plain_for(what)
         if name not in _MESSAGES:
             self.channel.drain()
-        return getattr(self.plain, name)(*arguments, **named)
+        return self.without_replay(name)(*arguments, **named)
+
+    def without_replay(self, name: str) -> Any:
+        """Return the method ``name`` of torch's own group. It passes the ``link`` if a marked loop may need that."""
+        return getattr(super(), name) if link.has_seen_groups else self._of_torch(name)
 
     def monitored_barrier(self, timeout: Any = None, wait_all_ranks: bool = False) -> None:
         """Run a plain barrier within ``timeout``. It does not name the missing ranks."""
@@ -230,6 +237,20 @@ def _uncovered(name: str) -> Callable[..., Any]:
     return lambda self, *arguments, **named: self.uncovered(name, name, *arguments, **named)
 
 
+def _native_in_replay(name: str) -> property:
+    """Return an attribute that is torch's own during replay, whose newcomers never get a plain group."""
+    return property(
+        lambda group: getattr(
+            super(DetachableGroup if link.is_replayed else WaitingGroup, group), name
+        )
+    )
+
+
+for _each in (
+    *("abort", "get_backend", torch_compat.backend_of.__name__, torch_compat.DEVICE_TYPES),
+    *(torch_compat.start_coalescing.__name__, torch_compat.end_coalescing.__name__),
+):
+    setattr(WaitingGroup, _each, _native_in_replay(_each))
 for _each in ("all_gather_single", torch_compat.FORMER_ALL_GATHER):
     setattr(WaitingGroup, _each, covered(WaitingGroup.gathering_into, _each))
 for _each in _UNCOVERED:

@@ -149,7 +149,7 @@ class State:
         for buckets in self._buckets:
             buckets.stop_watching()
 
-    def settle_buckets(self, orders: list[list[int]]) -> None:
+    def settle_buckets(self, orders: Sequence[list[int]]) -> None:
         """Make the DDP wrappers regroup their buckets now, as those of the other ranks have long done."""
         for buckets, order in zip(self._buckets, orders, strict=True):
             buckets.settle(order)

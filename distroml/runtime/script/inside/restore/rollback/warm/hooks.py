@@ -17,17 +17,16 @@ from torch.distributed import distributed_c10d
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from distroml.runtime.script.inside import rehearsal
 from distroml.runtime.script.inside.groups import hooks as group_hooks
 from distroml.runtime.script.inside.groups.detachable.group import DetachableGroup
 from distroml.runtime.script.inside.groups.detachable.link import link
 from distroml.runtime.script.inside.groups.hooks import Made, NewGroup
+from distroml.runtime.script.inside.groups.recorded import replay_if_rehearsing
 from distroml.runtime.script.inside.groups.worker_link import place_in_environment
 from distroml.runtime.script.inside.injected import line
 from distroml.runtime.script.inside.injected.hooks.features import STEERS
 from distroml.runtime.script.inside.injected.hooks.table import REHEARSAL
 from distroml.runtime.script.inside.options import has_elastic
-from distroml.runtime.script.inside.restore.rollback.warm import recorded
 from distroml.runtime.script.inside.state.variables.frames import script_frames, values_in
 from distroml.runtime.training import torch_compat
 from distroml.runtime.training.state.values.variables.user_code import globals_of, is_user_code
@@ -38,7 +37,7 @@ _MARKERS: Final = ("epochs", "batches", "steps")
 
 def init_process_group(init: Callable[..., None], /, *arguments: Any, **named: Any) -> None:
     """Call torch's function of this name such that the script's groups can detach, if a standby process may rehearse."""
-    if not rehearsal.is_rehearsing() and not _is_wanted():
+    if replay_if_rehearsing() is None and not _is_wanted():
         init(*arguments, **named)
         return
     _install()
@@ -77,7 +76,6 @@ def _is_marker(value: object) -> bool:
 
 @functools.cache
 def _install() -> None:
-    recorded.replay_if_rehearsing()
     group_hooks.install(_new_group)
     REHEARSAL.steer(c10d, name := torch_compat.BROADCAST_COALESCED, _broadcast_coalesced)
     REHEARSAL.replace(c10d, name, torch_compat.never_compiled(getattr(c10d, name)))

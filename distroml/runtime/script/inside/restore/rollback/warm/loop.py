@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import sys
 import threading
 import time
@@ -15,16 +14,15 @@ from torch import Tensor
 from distroml.model.reports import is_peer_connection_error
 from distroml.runtime.script.inside import log, rehearsal
 from distroml.runtime.script.inside.groups.detachable.link import link, store_of_generation
-from distroml.runtime.script.inside.injected import line
+from distroml.runtime.script.inside.groups.recorded import (
+    Recording,
+    replay_if_rehearsing,
+)
 from distroml.runtime.script.inside.restore.rollback import training as trainings
 from distroml.runtime.script.inside.restore.rollback.blobs.tensors import State
 from distroml.runtime.script.inside.restore.rollback.kept.starts.review import end_setup
 from distroml.runtime.script.inside.restore.rollback.training import Training
 from distroml.runtime.script.inside.restore.rollback.warm.orders import HOLD_S, Orders
-from distroml.runtime.script.inside.restore.rollback.warm.recorded import (
-    LoopRecording,
-    replay_if_rehearsing,
-)
 from distroml.runtime.script.inside.restore.rollback.warm.rejoined import Rejoined, restart
 from distroml.runtime.script.inside.state.inventory.objects import ScriptObjects, has_captured_graph
 from distroml.runtime.script.inside.state.loaders import tracking
@@ -75,7 +73,7 @@ class WarmLoop:
     _state: State
 
     def __init__(
-        self, training: Training | None, every: int | None, recorded: LoopRecording | None
+        self, training: Training | None, every: int | None, recorded: Recording | None
     ) -> None:
         WarmLoop.current = self
         self._training, self._every, self._recorded = training, every, recorded
@@ -83,14 +81,14 @@ class WarmLoop:
         """The lines of the marked loop at whose boundary the process rejoins, once they are known."""
         self.why_not_back = ""
         """Why the loop could not go back to an earlier step."""
-        self._is_wanted = rehearsal.is_wanted() and line.IN_PLACE not in os.environ
+        self._is_wanted = rehearsal.is_wanted()
         self._orders: Orders | None = None
         self._turn = threading.Lock()
         """Held while the process goes dry, or gives up staying."""
         self._is_armed = self._stays = self._has_left_early = False
         self._steps = self._recoveries = 0
         self._looked_s = 0.0
-        self._may_step = recorded is not None and not recorded.collectives.has_early_call
+        self._may_step = recorded is not None and not link.recording.has_early_call
         """Whether steps on stand-ins can leave nothing wrong behind that a restart would get right."""
         self._hooks: list[Any] = []
         self._hidden: dict[Tensor, Tensor | None] = {}
@@ -217,8 +215,9 @@ class WarmLoop:
             self.withdraw(reason)
             return
         orders = self._state.bucket_orders()
-        self._recorded = LoopRecording(link.recording, link.history, orders, self.outermost)
-        rehearsal.offer(self._recorded.encode())
+        self._recorded = Recording(None, link.recording, link.history, orders, self.outermost)
+        self._recorded._replace(opening=link.opening).offer()
+        link.opening = None
 
     def _why_not_detachable(self) -> str:
         if link.obstacle or not link.names:
@@ -293,7 +292,7 @@ class WarmLoop:
             return "a save was being written in the background"
         return link.obstacle or self._why_not_staying()
 
-    def _why_not_rejoining(self, recorded: LoopRecording, done: int) -> str:
+    def _why_not_rejoining(self, recorded: Recording, done: int) -> str:
         if link.history != recorded.groups:
             return "it makes other process groups than at the start"
         if self.is_rehearsing and done < REHEARSED_STEPS and recorded.has_similar_wrappers:

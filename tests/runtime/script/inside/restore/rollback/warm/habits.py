@@ -125,6 +125,13 @@ def keeps_initial_weights():
     return loop(trainer, lambda _: 1 + anchor.mean())
 
 
+def keeps_unjournaled_weights():
+    from distroml.runtime.script.inside.restore.replay import channel
+
+    channel.MAX_KEPT_WEIGHTS_BYTES = 0
+    return keeps_initial_weights()
+
+
 def keeps_equal_initial_weights():
     torch.manual_seed(0)
     return keeps_initial_weights()

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from distroml.common.text.losses import NOT_IN_PLACE
 from tests.launcher.launches import TORCHRUN
 from tests.runtime.script.inside.fronts.loops import runs
 
@@ -53,6 +54,45 @@ def test_no_process_starts_after_a_kill(launch, tmp_path, shape):
     )  # a rank that could not stay would have printed its error
 
 
+@pytest.mark.parametrize(
+    ("program", "shape", "kills"),
+    [
+        pytest.param(
+            SHAPES, "prefetcher", "step:8 step:13", marks=pytest.mark.integration, id="ddp"
+        ),
+        pytest.param(HABITS, "sharded", "step:5", marks=pytest.mark.slow, id="fsdp2"),
+        pytest.param(
+            HABITS,
+            "dies_in_backward_of_a_static_graph",
+            "step:5",
+            marks=pytest.mark.slow,
+            id="static-graph",
+        ),
+        pytest.param(
+            SHAPES,
+            "with_accelerate",
+            "step:5",
+            marks=[pytest.mark.slow, pytest.mark.frameworks],
+            id="accelerate",
+        ),
+    ],
+)
+def test_in_place_takes_nothing_from_a_marked_loop(launch, tmp_path, program, shape, kills):
+    runs.SHAPES = program
+    outcome = runs.compare(launch, tmp_path, shape, kills, warm=True, more="--in-place")
+    assert (outcome.starts, outcome.excuses) == (0, ""), outcome.said
+    assert outcome.updates == sorted(set(outcome.updates))
+    for words in (NOT_IN_PLACE, "despite --in-place", "all ranks restart", "Traceback"):
+        assert words not in outcome.said
+
+
+@pytest.mark.slow
+def test_in_place_a_copy_of_weights_that_no_journal_holds_is_noticed(launch, tmp_path):
+    shape = "keeps_unjournaled_weights"
+    outcome = runs.compare(launch, tmp_path, shape, "step:5", warm=True, more="--in-place")
+    assert "its setup keeps a tensor" in outcome.excuses
+
+
 @pytest.mark.integration
 def test_rehearsals_and_discarded_steps_leave_no_trace(launch, tmp_path):
     def traces(outcome):
@@ -64,6 +104,13 @@ def test_rehearsals_and_discarded_steps_leave_no_trace(launch, tmp_path):
     assert (outcome.starts, outcome.restarts) == (0, 2), outcome.said + outcome.excuses
     assert outcome.results == calm.results
     assert traces(outcome) == traces(calm)
+
+
+@pytest.mark.slow
+def test_a_loop_under_another_name_rehearses_the_top_of_its_epoch(launch, tmp_path):
+    runs.SHAPES = SHAPES
+    outcome = runs.compare(launch, tmp_path, "under_another_name", "step:8", warm=True)
+    assert (outcome.starts, outcome.excuses) == (0, ""), outcome.said
 
 
 @pytest.mark.slow
