@@ -417,6 +417,7 @@ FIELDS: Final[dict[str, int]] = {
     "Stacks.holdup": 18,
     "Generation.leaving": 18,
     "VacateGeneration.leaving": 18,
+    "Attempt.obstacle": 19,
     "Cause.code": 19,
     "Cause.moment": 19,
     "Cause.refusal": 19,

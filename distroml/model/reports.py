@@ -20,7 +20,8 @@ from distroml.model.jobs.evidence.causes import CauseCode
 from distroml.model.jobs.evidence.ends import EndEvidence
 from distroml.model.jobs.evidence.sentences import code_in
 from distroml.model.jobs.health import Anomaly
-from distroml.model.layout.script_facts import Risk, ScriptFact, SpareFact
+from distroml.model.layout.obstacles import Obstacle
+from distroml.model.layout.script_facts import ScriptFact, SpareFact
 from distroml.model.nodes.gpus import GpuReadings
 from distroml.model.nodes.inventory import Inventory
 from distroml.model.nodes.loose_files import DiskSearch
@@ -189,6 +190,8 @@ class ProgramEnd(Struct, frozen=True, gc=False, kw_only=True):
     """Further evidence, or None from an older node."""
     code: CauseCode | None = None
     """Why DistroML itself has ended the script, if it has. An older node says so only in ``error``."""
+    obstacle: str = ""
+    """The code of the obstacle for which a recovery in place was given up."""
     stepped_at: float | None = None
     """When the script completed its last step, if it has told."""
 
@@ -296,7 +299,7 @@ class WorkerFact(Struct, frozen=True, gc=False, kw_only=True):
     """The anomalies that the worker found in any generation. They are reported until its node sees them in the log."""
     script: ScriptFact | None = None
     """How the script would recover. None for an adapter, before the script starts, and from an older node."""
-    state_risk: Risk | None = None
+    state_risk: Obstacle | None = None
     """A warning that names the adapter's variables that a failure would lose."""
     ending: EndEvidence | None = None
     """What the kernel tells about the worker's own process, if SIGKILL has ended it."""

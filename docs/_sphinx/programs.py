@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import re
 from collections import defaultdict
 from collections.abc import Iterator
 
@@ -12,6 +13,7 @@ from distroml.cli.commands.specdoc import _fields, _options
 from distroml.cli.main import app
 from distroml.launcher.help_text import HELP
 from distroml.model.jobs.evidence.causes import CAUSES, REFUSALS
+from distroml.model.layout.obstacles import GROUPS, entries_of
 from distroml.node.config.settings import build_parser
 from distroml.runtime.script.inside.injected.hooks.table import FEATURES
 from docs._sphinx.markdown import code, docstring, escaped, table
@@ -61,6 +63,27 @@ def causes() -> Iterator[str]:
         ("refusal", "reason"),
         ((code(name), escaped(why.reason.format(limit="N"))) for name, why in REFUSALS.items()),
     )
+
+
+def obstacles() -> Iterator[str]:
+    """Yield a section for each group of the catalog of obstacles."""
+    for group in GROUPS:
+        title, _, consequence = (inspect.getdoc(group) or "").partition(".\n\n")
+        yield f"## {title}"
+        yield consequence
+        rows = (
+            (
+                code(entry.code),
+                _with_capitals(entry.reason) + (entry.when and f" ({entry.when})"),
+                _with_capitals(entry.advice),
+            )
+            for entry in sorted(entries_of(group), key=lambda entry: (not entry.advice, entry.code))
+        )
+        yield table(("code", "when", "advice"), rows)
+
+
+def _with_capitals(template: str) -> str:
+    return escaped(re.sub(r"\{(\w+)\}", lambda detail: detail[1].upper(), template))
 
 
 def launcher() -> Iterator[str]:

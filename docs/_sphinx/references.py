@@ -12,7 +12,15 @@ from sphinx.application import Sphinx
 from sphinx.util.typing import ExtensionMetadata
 
 from docs._sphinx.endpoints import endpoints
-from docs._sphinx.programs import causes, commands, hooks, job_fields, launcher, node_settings
+from docs._sphinx.programs import (
+    causes,
+    commands,
+    hooks,
+    job_fields,
+    launcher,
+    node_settings,
+    obstacles,
+)
 from docs._sphinx.python import python
 
 REFERENCES: dict[str, Callable[[], Iterator[str]]] = {
@@ -23,6 +31,7 @@ REFERENCES: dict[str, Callable[[], Iterator[str]]] = {
     "job-fields": job_fields,
     "launcher": launcher,
     "node-settings": node_settings,
+    "obstacles": obstacles,
     "python": python,
 }
 _MARKER = re.compile(r"^<!-- generated: (\S+) -->$", re.MULTILINE)

@@ -20,7 +20,8 @@ from distroml.model import Cause, FailureKind, JobStatus
 from distroml.model import commands as c
 from distroml.model.commands.pausing import PauseJob, ReleaseSlots, ResumeJob
 from distroml.model.jobs.evidence.stacks import MAIN_THREAD, Stack, Stacks
-from distroml.model.layout.script_facts import Recovery, Risk, ScriptFact, StoredSave
+from distroml.model.layout.obstacles import Obstacle
+from distroml.model.layout.script_facts import Recovery, ScriptFact, StoredSave
 from distroml.model.reports import StepTiming
 from tests.builders import commit, fail, form, members, submit
 from tests.dashboard.tab import MARKUP, Tab
@@ -139,7 +140,7 @@ async def test_the_cost_of_a_failure_changes_without_a_step(api: Api, tab: Tab) 
     await follow(tab, api.base)
     await expect(tab.page.get_by_text("A failure now would cost no step")).to_be_visible()
 
-    risk = Risk("its variable 'reader' cannot be carried", "give it a state_dict")
+    risk = Obstacle("its variable 'reader' cannot be carried", "give it a state_dict")
     node.report(JOB, step=1234)
     report(node, all={"script": holds}, rank1={"script": replace(holds, risk=risk)})
     await expect(tab.page.get_by_text("the steps since the save of step 1,200")).to_be_visible()

@@ -9,15 +9,16 @@ from tests.launcher.launches import until
 pytestmark = pytest.mark.integration
 
 REPORTS = """
+    from distroml.model.layout.obstacles import Obstacle
     from distroml.runtime.script.inside import log
 
     log.begins_loop()
     for step in range(3):
-        log.at_risk("one", f"it has lost {step + attempt()} things", "find them")
-        log.at_risk("one", "")
+        log.at_risk("one", Obstacle(f"it has lost {step + attempt()} things", "find them"))
+        log.at_risk("one", None)
         log.snapshot_taken(1, 9 + 20 * step, is_estimate=False)
     if rank == 1:
-        log.at_risk("other", "it zips")
+        log.at_risk("other", Obstacle("it zips"))
         if attempt() == 0:
             os.kill(os.getpid(), signal.SIGKILL)
 """

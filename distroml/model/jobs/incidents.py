@@ -154,6 +154,8 @@ class Attempt(Struct, frozen=True, gc=False, kw_only=True):
     """The number of consecutive failed attempts, not counting blameless failures."""
     given_up: str = ""
     """Why all ranks restart now; empty if another attempt follows."""
+    obstacle: str = ""
+    """The code of that reason, if a script has given up. Empty below ``Feature.CAUSE_CODES``."""
 
 
 class Incident(Struct, frozen=True, gc=False, kw_only=True):

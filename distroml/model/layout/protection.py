@@ -17,8 +17,9 @@ from distroml.common.text.losses import FROM_MEMORY, cost_text
 from distroml.model import ASSIGNED, Generation, Job
 from distroml.model.datasets.task_jobs import is_dataset_job
 from distroml.model.layout.kept_state import state_for
+from distroml.model.layout.obstacles import Obstacle
 from distroml.model.layout.placement import layout_in
-from distroml.model.layout.script_facts import Recovery, Resumption, Risk, ScriptFact, StoredSave
+from distroml.model.layout.script_facts import Recovery, Resumption, ScriptFact, StoredSave
 from distroml.model.layout.script_plan import Plan, Restore
 from distroml.model.layout.state_writes import StateWrite, state_write_of
 from distroml.model.reports import WorkerFact
@@ -29,8 +30,10 @@ _GENERAL_ADVICE: Final = (
 )
 _RESUME_ADVICE: Final = "have the script load its newest save, or name that with --on-restart"
 _FROM_STATE_DIR: Final = "it would resume from the state in its --state-dir"
-_NO_RESTARTS: Final = Risk("the job would fail, since its max_restarts is 0", "raise max_restarts")
-_NO_RESTARTS_OF_LAUNCHER: Final = Risk("the run would end", "leave out --max-restarts 0")
+_NO_RESTARTS: Final = Obstacle(
+    "the job would fail, since its max_restarts is 0", "raise max_restarts"
+)
+_NO_RESTARTS_OF_LAUNCHER: Final = Obstacle("the run would end", "leave out --max-restarts 0")
 
 
 class Loss(StrEnum):
@@ -113,25 +116,25 @@ def protection_of(job: Job, ranks: Sequence[WorkerFact]) -> Protection | None:
     return replace(protection, state_write=state_write_of(job.spec, costs))
 
 
-def first_risk(ranks: Sequence[WorkerFact]) -> Risk | None:
+def first_risk(ranks: Sequence[WorkerFact]) -> Obstacle | None:
     """Return the first obstacle to in-place recovery that a rank reports, or None. It names the rank unless that is 0."""
     for worker in ranks:
         if risk := worker.script and worker.script.risk:
             where = f" (on rank {worker.rank})" if worker.rank else ""
-            return Risk(risk.reason + where, risk.advice or _GENERAL_ADVICE)
+            return Obstacle(risk.reason + where, risk.advice or _GENERAL_ADVICE)
     return None
 
 
-def rereading(seconds: int) -> Risk:
+def rereading(seconds: int) -> Obstacle:
     """Describe the time that a restart from memory would need to bring its loaders to their positions."""
-    return Risk(
+    return Obstacle(
         f"a restart would read its data again for about {seconds} s, to reach the position of its snapshot",
         "to resume at once, use a DataLoader over a map-style dataset whose workers keep no state, or TorchData's "
         "StatefulDataLoader for a stream",
     )
 
 
-def state_risk(ranks: Sequence[WorkerFact]) -> Risk | None:
+def state_risk(ranks: Sequence[WorkerFact]) -> Obstacle | None:
     """Return the first warning by a rank about adapter variables that a failure could lose, or None."""
     return next((worker.state_risk for worker in ranks if worker.state_risk), None)
 
@@ -161,7 +164,7 @@ def _of_adapter(job: Job, generation: Generation, ranks: Sequence[WorkerFact]) -
     if not spec.max_restarts:
         return _because(_NO_RESTARTS, restart)
     if not has_begun(generation, ranks):
-        return _because(Risk("not all ranks have the state yet"), restart)
+        return _because(Obstacle("not all ranks have the state yet"), restart)
     lacks_copies = any(len(holders) == 1 for holders in layout.holders)
     if risk := _lack_of_holders(spec, generation, lacks_copies=lacks_copies):
         return _because(risk, restart)
@@ -183,7 +186,7 @@ def _from_checkpoint(job: Job) -> Protection:
     return _everything("it has no checkpoint yet", "lower checkpointing.every_n_steps")
 
 
-def _copy_interval(spec: JobSpec) -> Risk | None:
+def _copy_interval(spec: JobSpec) -> Obstacle | None:
     if spec.distributed.kind in ("local_sgd", "diloco"):
         steps = spec.distributed.sync_every_n_steps * spec.distributed.copy_every_n_syncs
         return _copied_every(steps, "distributed.copy_every_n_syncs")
@@ -205,7 +208,7 @@ def _of_script(
     spec: JobSpec,
     generation: Generation,
     scripts: list[ScriptFact],
-    risk: Risk | None,
+    risk: Obstacle | None,
     restart: Protection,
 ) -> Protection:
     in_memory = sum(script.recovery is Recovery.MEMORY for script in scripts) == len(
@@ -252,10 +255,10 @@ def _with_loss_of_all(
     )
 
 
-def _copied_by_script(spec: JobSpec, steps: int) -> Risk | None:
+def _copied_by_script(spec: JobSpec, steps: int) -> Obstacle | None:
     if steps == 1 or spec.compression.has_error_feedback:
         return _copied_every(steps)
-    return Risk(
+    return Obstacle(
         f"its state is copied only every {steps} steps, which a failure during an update would repeat, or any with error feedback",
         "give distroml.elastic copy_every=1, or with error feedback lower compression.copy_every_n_steps",
     )
@@ -273,7 +276,7 @@ def _from_memory(scripts: list[ScriptFact], restart: Protection) -> Protection:
 
 def _why_it_restarts(
     spec: JobSpec, generation: Generation, scripts: list[ScriptFact]
-) -> Risk | None:
+) -> Obstacle | None:
     if not spec.max_restarts:
         return _NO_RESTARTS_OF_LAUNCHER if scripts[0].is_launched else _NO_RESTARTS
     ready = sum(script.recovery is Recovery.SURVIVORS for script in scripts)
@@ -281,8 +284,8 @@ def _why_it_restarts(
         lacks_copies = spec.distributed.copies == 1 and any(script.has_pieces for script in scripts)
         return _lack_of_holders(spec, generation, lacks_copies=lacks_copies)
     if ready or spec.in_place or all(script.recovery is Recovery.UNKNOWN for script in scripts):
-        return Risk("not all ranks are known to have passed a first step")
-    return Risk("the script would run again from the top", _best_change(generation, scripts))
+        return Obstacle("not all ranks are known to have passed a first step")
+    return Obstacle("the script would run again from the top", _best_change(generation, scripts))
 
 
 def _best_change(generation: Generation, scripts: list[ScriptFact]) -> str:
@@ -355,24 +358,26 @@ def _newest_step(saves: list[StoredSave]) -> int | None:
 # --- both ------------------------------------------------------------------------------------------------------
 
 
-def _lack_of_holders(spec: JobSpec, generation: Generation, *, lacks_copies: bool) -> Risk | None:
+def _lack_of_holders(
+    spec: JobSpec, generation: Generation, *, lacks_copies: bool
+) -> Obstacle | None:
     """Return why the survivors of one lost worker would not have the whole state, or None if they would."""
     if len(generation.members) == 1:
         has_shrunk = spec.resources.workers > 1
         advice = "free a slot for another worker" if has_shrunk else "use two workers or more"
-        return Risk("it has only one worker", f"to lose no step, {advice}")
+        return Obstacle("it has only one worker", f"to lose no step, {advice}")
     if lacks_copies:
         advice = "to lose no step, set distributed.copies to 2"
-        return Risk("pieces of its state have no copy", advice)
+        return Obstacle("pieces of its state have no copy", advice)
     return None
 
 
-def _copied_every(steps: int, field: str = "compression.copy_every_n_steps") -> Risk | None:
+def _copied_every(steps: int, field: str = "compression.copy_every_n_steps") -> Obstacle | None:
     reason = f"its ranks save their state to each other only every {steps} steps"
-    return Risk(reason, f"lower {field}") if steps > 1 else None
+    return Obstacle(reason, f"lower {field}") if steps > 1 else None
 
 
-def _from_survivors(reason: str, restart: Protection, interval: Risk | None) -> Protection:
+def _from_survivors(reason: str, restart: Protection, interval: Obstacle | None) -> Protection:
     if interval is not None:
         return _since_save(None, interval.reason, interval.advice)
     return _assessed(Loss.NO_STEP, restart.save_step, reason, "")
@@ -412,7 +417,7 @@ def _assessed(loses: Loss, step: int | None, reason: str, advice: str) -> Protec
     return _adding(Protection(loses=loses, save_step=step, reason="", advice=""), reason, advice)
 
 
-def _because(risk: Risk, restart: Protection) -> Protection:
+def _because(risk: Obstacle, restart: Protection) -> Protection:
     """Return the assessment of a full ``restart``, with the ``risk`` that forces it prepended."""
     return _worded(restart, (risk.reason, *restart.reasons), (risk.advice, *restart.changes))
 

@@ -8,6 +8,7 @@ from msgspec import Struct
 
 from distroml.model.jobs.evidence.ends import Raised
 from distroml.model.jobs.evidence.warnings import Numerics, Pace
+from distroml.model.layout.obstacles import Obstacle
 from distroml.model.layout.script_plan import Plan
 
 
@@ -57,13 +58,6 @@ class Writing(Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True):
     """The step of the state that was written last."""
 
 
-class Risk(Struct, frozen=True, gc=False):
-    """A human-readable reason why a failure would cost steps, with advice on what to change."""
-
-    reason: str
-    advice: str = ""
-
-
 class StoredSave(Struct, frozen=True, gc=False, array_like=True):
     """A script's save that is finished on all nodes, and committed."""
 
@@ -106,7 +100,7 @@ class ScriptFact(Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True
     """One rank's report on how its script would recover from a failure, and its evidence for warnings."""
 
     recovery: Recovery = Recovery.UNKNOWN
-    risk: Risk | None = None
+    risk: Obstacle | None = None
     """The reason why the script would restart although its job requests in-place recovery."""
     save: StoredSave | None = None
     """The newest save in the working directory of the rank's node."""

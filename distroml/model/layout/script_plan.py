@@ -11,6 +11,8 @@ from typing import Annotated, NamedTuple
 
 from msgspec import Meta, Struct
 
+from distroml.model.layout.obstacles import Obstacle
+
 
 class Front(StrEnum):
     """What supplies a script's state, position and step boundaries."""
@@ -51,7 +53,7 @@ class Observed(Struct, frozen=True, gc=False, omit_defaults=True):
     """What the user calls the front, such as ``Trainer``."""
     sharding: str = ""
     """What shards the model, such as ``FSDP``, so that no survivor has the whole state."""
-    obstacle: str = ""
+    obstacle: Obstacle | None = None
     """Why the front cannot supply a state any more."""
 
 
@@ -72,7 +74,7 @@ def plan_of(options: Options, observed: Observed) -> Plan:
     """
     uses = f"it uses {observed.name or 'a framework'}"
     if observed.obstacle:
-        return Plan(Restore.RESTART, observed.obstacle)
+        return Plan(Restore.RESTART, observed.obstacle.reason)
     if observed.front is Front.NONE:
         return Plan(Restore.RESTART, "it has neither a marked loop nor a known framework")
     if observed.front is Front.ELASTIC:

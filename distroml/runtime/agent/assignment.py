@@ -24,6 +24,7 @@ from distroml.model import (
     Node,
     NodeStatus,
 )
+from distroml.model.layout import obstacles
 from distroml.model.nodes.pools import is_drained_by_pool
 from distroml.model.reports import WorkerPhase
 from distroml.runtime.agent.gpu_access import GpuAccess
@@ -213,7 +214,13 @@ def next_join(job: Job, rank: int, process: Process | None = None) -> Join:
         locations=generation.locations,
         health=generation.health,
         given_up=_why_given_up(job),
+        obstacle=_obstacle_of(job),
     )
+
+
+def _obstacle_of(job: Job) -> str:
+    attempt = job.last_attempt
+    return "" if attempt is None else attempt.obstacle or obstacles.code_in(attempt.given_up)
 
 
 def _why_given_up(job: Job) -> str:

@@ -21,7 +21,8 @@ from distroml.model.datasets.dataset import PinnedDataset
 from distroml.model.jobs.health import Anomaly, RunHealth
 from distroml.model.jobs.job import ImagePin
 from distroml.model.jobs.saved import StatePart, UnstoredKind
-from distroml.model.layout.script_facts import Handover, Risk, ScriptFact, SpareFact
+from distroml.model.layout.obstacles import Obstacle
+from distroml.model.layout.script_facts import Handover, ScriptFact, SpareFact
 from distroml.model.nodes.locations import Location, by_rank
 from distroml.model.reports import (
     Marks,
@@ -95,6 +96,8 @@ class Join(Struct, frozen=True, tag=True, kw_only=True):
     """The run's health record, copied from ``Generation``."""
     given_up: str = ""
     """The reason why in-place recovery was abandoned and all scripts must restart, or ""."""
+    obstacle: str = ""
+    """The code of that obstacle, if it has one."""
     has_kept_state: bool = False
     """Whether a script that finds no snapshot in memory can start from a stored state."""
     state_note: str = ""
@@ -251,7 +254,7 @@ class Progress(Struct, frozen=True, tag=True, kw_only=True):
     not_finite_step: int | None = None
     """The first step of the run whose loss was NaN or infinite."""
     script: ScriptFact | None = None
-    state_risk: Risk | None = None
+    state_risk: Obstacle | None = None
     """A warning that names the adapter's variables that a failure would lose."""
     spare: SpareFact | None = None
     is_calm: bool = False

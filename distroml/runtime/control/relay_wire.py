@@ -16,6 +16,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import Struct
 
+from distroml.model.layout.obstacles import Obstacle
 from distroml.runtime.control.messages import (
     HEADER,
     Abort,
@@ -48,7 +49,7 @@ class Leaving(Struct, frozen=True, tag=True, kw_only=True):
 class Restarting(Struct, frozen=True, tag=True, kw_only=True):
     """script -> worker: in-place recovery is impossible, so restart all ranks from their last save."""
 
-    reason: str
+    obstacle: Obstacle
 
 
 class Done(Struct, frozen=True, tag=True, kw_only=True):

@@ -160,7 +160,7 @@ def test_a_script_without_the_loop_or_the_model_of_the_state_does_not_start_over
     job.is_refused("has changed its shape", "--accept-changes")
     other = "for _ in distroml.steps(24):\n    update(torch.ones(1), 1)\n"
     (job.work / "train.py").write_text(script.replace("def train(", other + "def train("))
-    job.is_refused("it is from another loop")
+    job.is_refused("is from another loop")
     if "epochs(" in script:
         (job.work / "train.py").write_text(script.replace("distroml.batches(loader)", "loader"))
         job.is_refused("its epoch has ended without the loop")
@@ -169,7 +169,7 @@ def test_a_script_without_the_loop_or_the_model_of_the_state_does_not_start_over
 def test_more_ranks_go_on_in_the_data_with_their_own_values_and_random_numbers(job):
     job.run(1, FAIL="16")
     if "steps(" in (job.work / "train.py").read_text():
-        job.is_refused("it is beyond the last step", "--nproc-per-node 2 --accept-changes")
+        job.is_refused("is beyond the last step", "--nproc-per-node 2 --accept-changes")
         job.edit("2 * len(loader)", "20")
     run = job.run(0, "--nproc-per-node 2 --accept-changes")
     assert "is of 1 rank, so the result will differ" in run.err

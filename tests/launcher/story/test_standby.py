@@ -13,6 +13,7 @@ pytestmark = pytest.mark.integration
 
 REHEARSES = """
     import distroml
+    from distroml.model.layout.obstacles import Obstacle
     from distroml.runtime.script.inside import rehearsal
 
     if rehearsal.is_rehearsing():
@@ -31,7 +32,7 @@ REHEARSES = """
     [
         ("rehearsal.await_release()", "standby processes are warm, and hold"),
         pytest.param(
-            "rehearsal.refuse('it sings')",
+            "rehearsal.refuse(Obstacle('it sings'))",
             "no standby process rehearses: it sings",
             marks=pytest.mark.slow,
         ),

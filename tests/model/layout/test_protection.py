@@ -2,8 +2,9 @@
 
 import pytest
 
+from distroml.model.layout.obstacles import Obstacle
 from distroml.model.layout.protection import protection_of
-from distroml.model.layout.script_facts import Recovery, Resumption, Risk, ScriptFact, StoredSave
+from distroml.model.layout.script_facts import Recovery, Resumption, ScriptFact, StoredSave
 from distroml.spec import Checkpointing, Compression, Distributed
 from tests.builders import commit
 from tests.runtime.coordinator.scenes import Scene, recovering
@@ -52,7 +53,7 @@ def test_adapters(where, fields, saved, expected):
 
 def test_variables_that_any_rank_of_an_adapter_could_lose_come_first():
     scene = Scene("a", "b").running("a", "b")
-    risk = Risk("it could lose 'self.replay'", "keep it smaller")
+    risk = Obstacle("it could lose 'self.replay'", "keep it smaller")
     found = protection_of(scene.job(), [scene.worker(0), scene.worker(1, state_risk=risk)])
     assert found.reason == "it could lose 'self.replay'; the rest of its state has a copy"
     assert (found.advice, found.may_change_result) == ("keep it smaller", True)
@@ -90,8 +91,8 @@ def test_llama_factory_is_told_to_resume_in_its_own_syntax():
         (HOLDS, (NONE, 40, "from a survivor")),
         (None, (SINCE, 40, "a first step")),
         (ScriptFact(), (SINCE, 40, "a first step")),
-        (ScriptFact(recovery=Recovery.SURVIVORS, risk=Risk("x")), (SINCE, 40, "x (on rank 1)")),
-        (ScriptFact(recovery=Recovery.RESTART, risk=Risk("x")), (SINCE, 40, "frameworks.md")),
+        (ScriptFact(recovery=Recovery.SURVIVORS, risk=Obstacle("x")), (SINCE, 40, "x (on rank 1)")),
+        (ScriptFact(recovery=Recovery.RESTART, risk=Obstacle("x")), (SINCE, 40, "frameworks.md")),
     ],
 )
 def test_recovery_in_place_needs_every_rank(other, expected):

@@ -7,8 +7,9 @@ from msgspec import to_builtins
 from msgspec.structs import replace
 
 from distroml.cli.report.exposure import SETTLED_S, Exposure
+from distroml.model.layout.obstacles import Obstacle
 from distroml.model.layout.protection import protection_of
-from distroml.model.layout.script_facts import Recovery, Risk, ScriptFact
+from distroml.model.layout.script_facts import Recovery, ScriptFact
 from distroml.model.layout.script_plan import Front, Observed, Options, Restore, plan_of
 from distroml.runtime.agent.protection_log import Announcer
 from tests.model.layout.test_protection import script_job
@@ -28,7 +29,12 @@ ROLLS_BACK = ScriptFact(recovery=Recovery.MEMORY, copy_every_n_steps=8, plan=pla
         (PLAIN, TRAINER, "restart", "Trainer without --in-place"),
         (IN_PLACE, TRAINER, "replay", "Trainer with --in-place"),
         (IN_PLACE, replace(TRAINER, sharding="FSDP"), "rollback", "it uses FSDP"),
-        (IN_PLACE, replace(TRAINER, obstacle="it has a hook"), "restart", "it has a hook"),
+        (
+            IN_PLACE,
+            replace(TRAINER, obstacle=Obstacle("it has a hook")),
+            "restart",
+            "it has a hook",
+        ),
         (Options(True, False, 1), TRAINER, "restart", "only one rank"),
         (Options(True, True, 1), TRAINER, "rollback", "only one rank"),
     ],
@@ -40,7 +46,7 @@ def test_the_plan_and_its_reason(options, observed, restore, reason):
 
 def test_an_option_never_gives_a_weaker_plan():
     strength, either = [*Restore].index, (False, True)
-    scripts = product(Front, [""], ("", "FSDP"), ("", "it has a hook"))
+    scripts = product(Front, [""], ("", "FSDP"), (None, Obstacle("it has a hook")))
     for fields, *given, added in product(
         scripts, either, either, (1, 2), ("in_place", "keeps_state")
     ):
@@ -59,7 +65,7 @@ def test_an_option_never_gives_a_weaker_plan():
         (ROLLS_BACK, {}, "rollback"),
         (ROLLS_BACK, {"max_restarts": 0}, None),
         (ScriptFact(), {}, None),
-        (replace(ROLLS_BACK, risk=Risk("it zips")), {}, "restart"),
+        (replace(ROLLS_BACK, risk=Obstacle("it zips")), {}, "restart"),
     ],
 )
 def test_a_job_announces_only_the_plan_that_holds_for_all_ranks(other, fields, restore):

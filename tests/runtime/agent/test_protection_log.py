@@ -3,7 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
-from distroml.model.layout.script_facts import Recovery, Risk, ScriptFact, StoredSave
+from distroml.model.layout.obstacles import Obstacle
+from distroml.model.layout.script_facts import Recovery, ScriptFact, StoredSave
 from distroml.model.reports import WorkerPhase
 from distroml.runtime.agent.protection_log import MAX_REPEATS, REPEAT_WINDOW_S, Announcer
 from tests.model.layout.test_protection import HOLDS, script_job
@@ -27,17 +28,17 @@ def test_a_flapping_risk_is_named_once_and_hides_no_new_one():
     def lines_for(risk):
         return announcer.lines(job, [first, replace(other, script=replace(HOLDS, risk=risk))], 0)
 
-    risks = [Risk(f"it has {n} rows", "drop them") if n % 2 else None for n in range(100)]
+    risks = [Obstacle(f"it has {n} rows", "drop them") if n % 2 else None for n in range(100)]
     lines = [line for risk in risks for line in lines_for(risk)]
     (named,) = (line for line in lines if "does not recover in place" in line)
     assert named.endswith("it has 1 rows (on rank 1); drop them")
     assert len(lines) == 3 + MAX_REPEATS
-    assert len(lines_for(Risk("it has a socket"))) == 2
+    assert len(lines_for(Obstacle("it has a socket"))) == 2
 
 
 @pytest.mark.parametrize("in_place", [False, True])
 def test_a_marked_loop_is_told_of_its_snapshots(in_place):
-    fact = replace(HOLDS, risk=Risk("it zips", "do not"), has_loop=True)
+    fact = replace(HOLDS, risk=Obstacle("it zips", "do not"), has_loop=True)
     job, ranks = script_job("ab", fact, fact, in_place=in_place)
     assert Announcer().lines(job, ranks, 0)[0] == (
         "distroml: this script takes no snapshots in memory: it zips; do not"

@@ -162,12 +162,14 @@ IN_PLACE = """
     if "DISTROML_JOINS" in os.environ and os.path.exists(f"{orders}/hang"):
         time.sleep(900)
     import torch
+    from distroml.model.layout.obstacles import Obstacle
     from distroml.runtime.script.inside import log
     from distroml.runtime.script.inside import controller
     torch.distributed.init_process_group("gloo")
     model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1))
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     state, resumed = controller.Inventory([model], [optimizer]), controller.steer()
+    socket = Obstacle("it holds a socket", "close it")
     saved = torch.load("save.pt") if os.path.exists("save.pt") else 0
     for step in range(resumed.step if resumed else saved, 10**6):
         controller.step_boundary(step, state, step)
@@ -176,7 +178,7 @@ IN_PLACE = """
         optimizer.step()
         if (rank, step + 1) == (0, 3):
             torch.save(3, "save.pt")
-        log.at_risk("test", "it holds a socket" * os.path.exists(f"{orders}/{rank}"), "close it")
+        log.at_risk("test", socket if os.path.exists(f"{orders}/{rank}") else None)
         time.sleep(0.2)
 """
 RESTARTS = "distroml: all ranks restart from what the script has saved: "

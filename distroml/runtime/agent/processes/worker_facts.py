@@ -8,7 +8,8 @@ from distroml.common import step_ranges
 from distroml.common.text.shortening import shortened
 from distroml.model import FailureKind
 from distroml.model.jobs.health import MAX_EVIDENCE_BYTES, Anomaly, Suspect
-from distroml.model.layout.script_facts import Risk, ScriptFact, Storing
+from distroml.model.layout.obstacles import Obstacle
+from distroml.model.layout.script_facts import ScriptFact, Storing
 from distroml.model.nodes.platforms import MAX_PLATFORMS
 from distroml.model.reports import (
     Former,
@@ -42,7 +43,7 @@ MAX_GATHERED_SKIPS = 1025
 The state machine fails a job that has more.
 """
 MAX_REASON_BYTES = 400
-MAX_RISK_BYTES = 500
+MAX_RISK_BYTES, MAX_CODE_CHARACTERS = 500, 40
 MAX_GPU_CHARS = 64
 MAX_NAME_CHARS = 64
 MAX_RENDEZVOUS_BYTES = 1024 * 1024
@@ -123,11 +124,12 @@ def _with_bounded_risk(script: ScriptFact | None) -> ScriptFact | None:
     return msgspec.structs.replace(script, risk=_bounded(script.risk))
 
 
-def _bounded(risk: Risk) -> Risk:
-    clauses = (risk.reason, risk.advice)
-    return Risk(
-        *(" ".join(shortened(clause, MAX_RISK_BYTES).split()).rstrip(".") for clause in clauses)
+def _bounded(risk: Obstacle) -> Obstacle:
+    reason, advice = (
+        " ".join(shortened(clause, MAX_RISK_BYTES).split()).rstrip(".")
+        for clause in (risk.reason, risk.advice)
     )
+    return Obstacle(reason, advice, risk.code[:MAX_CODE_CHARACTERS])
 
 
 def is_urgent(fact: WorkerFact, message: control.Progress) -> bool:

@@ -6,7 +6,8 @@ from typing import NamedTuple
 
 import msgspec
 
-from distroml.model.layout.script_facts import Risk, ScriptFact, SpareFact
+from distroml.model.layout.obstacles import Obstacle
+from distroml.model.layout.script_facts import ScriptFact, SpareFact
 from distroml.model.reports import Marks, Standby, StepTiming, WorkerPhase
 from distroml.runtime.control.messages import FromWorker, MetricRecord, Progress, encode_frame
 
@@ -29,7 +30,7 @@ class Position(NamedTuple):
     """The UUID of the GPU that the worker has claimed."""
     not_finite_step: int | None = None
     script: ScriptFact | None = None
-    state_risk: Risk | None = None
+    state_risk: Obstacle | None = None
     spare: SpareFact | None = None
     is_calm: bool = False
 

@@ -225,9 +225,10 @@ def failed_attempt(turn: Turn, run: RunView, verdict: Blame) -> Attempt | None:
         return before
     number, error = before.number + 1, cause.error or ""
     if cause.code is CauseCode.IN_PLACE_FAILED:
-        return Attempt(
-            number=number, given_up=shortened(error.removeprefix(GIVEN_UP), MAX_REASON_BYTES)
-        )
+        why = shortened(error.removeprefix(GIVEN_UP), MAX_REASON_BYTES)
+        fact = None if cause.rank is None else run.ranks.get(cause.rank)
+        code = fact.program_end.obstacle if fact and fact.program_end else ""
+        return Attempt(number=number, given_up=why, obstacle=code)
     limit = MAX_STALLED_ATTEMPTS if cause.kind in _STALLS else MAX_ATTEMPTS
     took_s = turn.now.wall_s - run.generation.formed_at
     had_its_time = took_s > turn.settings.script_start_deadline_s - turn.settings.start_deadline_s

@@ -12,8 +12,11 @@ from contextlib import AbstractContextManager, nullcontext
 from types import FrameType
 from typing import TYPE_CHECKING, SupportsFloat, SupportsIndex
 
+from msgspec.structs import asdict
+
 from distroml.common.text.losses import NOT_IN_PLACE
 from distroml.errors import DistroMLError
+from distroml.model.layout.obstacles import Obstacle
 from distroml.runtime.training.communication.metrics import as_metrics
 
 if TYPE_CHECKING:
@@ -22,6 +25,8 @@ if TYPE_CHECKING:
     from distroml.runtime.script.inside.injected.workdir.undo.recorder import Recorder
 
 LAST_STEP = 2**53
+MAX_REASON_BYTES = 430
+"""The limit that lets an obstacle fit into one line of the pipe, even if every character is escaped."""
 
 
 def log(
@@ -64,30 +69,27 @@ def count_steps(completed: Callable[[], int] | None) -> None:
         rank.own_count = completed
 
 
-def fall_back(reason: str) -> None:
-    """Report that recovery in place is disabled, so that a failure will restart the script.
-
-    Args:
-        reason: a clause for the job's log, optionally followed by a semicolon and advice.
-    """
+def fall_back(obstacle: Obstacle) -> None:
+    """Report that recovery in place is disabled, so that a failure will restart the script."""
     if (rank := this_rank()) is not None:
-        rank.falls_back(reason)
+        rank.falls_back(for_pipe(obstacle))
     else:
-        print(f"distroml: {NOT_IN_PLACE}: {reason}", file=sys.stderr)
+        print(f"distroml: {NOT_IN_PLACE}: {obstacle}", file=sys.stderr)
 
 
-def at_risk(source: str, reason: str, advice: str = "") -> None:
-    """Report that a failure would currently restart this script, although it requests recovery in place.
+def at_risk(source: str, obstacle: Obstacle | None) -> None:
+    """Report why a failure would currently restart this script. Unlike ``fall_back``, this is not final.
 
-    Unlike ``fall_back`` this is not final. It is cheap while nothing changes, so any rank may call it in each step.
-
-    Args:
-        source: names the caller, whose earlier report this one replaces.
-        reason: a clause that says why; an empty one withdraws the report.
-        advice: a clause that says what to change.
+    It replaces the last report of ``source``, and None withdraws that. Only the oldest active report reaches the worker,
+    and only when it changes, so any rank may call this in each step.
     """
     if (rank := this_rank()) is not None:
-        rank.at_risk(source, reason, advice)
+        rank.at_risk(source, for_pipe(obstacle) if obstacle else None)
+
+
+def for_pipe(obstacle: Obstacle) -> dict[str, str]:
+    """Return the fields of an obstacle, short enough for one line of the pipe."""
+    return asdict(obstacle.shortened(MAX_REASON_BYTES))
 
 
 def observed(front: str, name: str, sharding: str) -> None:

@@ -8,6 +8,8 @@ from collections.abc import Iterable
 from pkgutil import resolve_name
 from typing import Any, NamedTuple
 
+from distroml.model.layout.obstacles import Obstacle, Unsupported
+
 MAX_NAMED = 5
 
 
@@ -49,14 +51,16 @@ class Need(NamedTuple):
         ]
 
 
-def why_unfit(needs: Iterable[Need]) -> str | None:
-    """Return a message that lists the unmet requirements, or None if all are met."""
+def why_unfit(needs: Iterable[Need]) -> Obstacle | None:
+    """Return an obstacle that lists the unmet requirements, or None if all are met."""
     missing = {phrase: need for need in needs for phrase in need.missing()}
     if not missing:
         return None
     phrases = list(missing)
     more = f" and {len(phrases) - MAX_NAMED} more" if len(phrases) > MAX_NAMED else ""
-    return f"{release_of(missing[phrases[0]].target)} lacks {', '.join(phrases[:MAX_NAMED])}{more}"
+    return Unsupported.UNFIT_RELEASE(
+        release=release_of(missing[phrases[0]].target), parts=", ".join(phrases[:MAX_NAMED]) + more
+    )
 
 
 def release_of(target: str) -> str:

@@ -9,6 +9,8 @@ import os
 from collections.abc import Callable
 from typing import TYPE_CHECKING, NoReturn
 
+from distroml.model.layout import obstacles
+from distroml.model.layout.obstacles import NotWarm, Obstacle
 from distroml.runtime.script.inside import log
 from distroml.runtime.script.inside.injected import line
 
@@ -27,17 +29,20 @@ def is_wanted() -> bool:
 def offer(recording: bytes) -> None:
     """Hand the worker what a standby process needs to rehearse as this rank."""
     if len(recording) > MAX_RECORDING_BYTES:
-        decline(
-            f"its setup exchanges more than {MAX_RECORDING_BYTES >> 20} MiB, besides its weights"
-        )
-    elif (rank := log.this_rank()) is not None and is_wanted():
-        rank.offer_recording(recording)
+        withdraw(NotWarm.LARGE_RECORDING(mib=MAX_RECORDING_BYTES >> 20))
+    elif is_wanted():
+        try:
+            _rank().write_recording(recording)
+        except OSError as error:
+            withdraw(NotWarm.RECORDING_NOT_WRITTEN(error=error.strerror))
+        else:
+            _rank().tell("Recorded")
 
 
-def decline(reason: str) -> None:
-    """Withdraw the recording, or say why there will be none, as "reason; advice"."""
-    if (rank := log.this_rank()) is not None and is_wanted() and not is_rehearsing():
-        rank.tell("Recorded", reason)
+def withdraw(obstacle: Obstacle) -> None:
+    """Withdraw the recording, or say why there will be none."""
+    if is_wanted() and not is_rehearsing():
+        _rank().tell("Recorded", log.for_pipe(obstacle))
 
 
 def is_rehearsing() -> bool:
@@ -74,9 +79,9 @@ def skips_steps() -> bool:
     return (gate := _gate()) is not None and (gate.is_needed or gate.orders["skips_steps"])
 
 
-def stays(obstacle: str) -> None:
-    """Tell the worker that this rank could stay in its process after a failure, or else why not."""
-    _rank().tell("Stays", obstacle)
+def stays(*, can_stay: bool) -> None:
+    """Tell the worker whether this rank could stay in its process after a failure."""
+    _rank().tell("Stays", can_stay)
 
 
 def may_resume_from_save() -> None:
@@ -89,9 +94,9 @@ def lost_peer() -> None:
     _rank().tell("LostPeer")
 
 
-def why_not_discarding() -> str:
-    """Return why the effects of this rank's step could not be held back, or an empty string."""
-    return _rank().sandbox.obstacle()
+def why_not_discarding() -> Obstacle | None:
+    """Return why the effects of this rank's step could not be held back, or None."""
+    return (named := _rank().sandbox.obstacle()) and obstacles.named(*named)
 
 
 def watch_contacts() -> None:
@@ -109,9 +114,9 @@ def resume_after(await_release: Callable[[], dict[str, str]]) -> None:
     _rank().resume_after(await_release)
 
 
-def refuse(reason: str) -> NoReturn:
-    """End a process that rehearses or discards a step, because it cannot go on, as "reason; advice"."""
-    _rank().refuse(reason)
+def refuse(obstacle: Obstacle) -> NoReturn:
+    """End a process that rehearses or discards a step, because it cannot go on."""
+    _rank().refuse(log.for_pipe(obstacle))
 
 
 def _rank() -> Rank:

@@ -25,6 +25,7 @@ from distroml.model.jobs.evidence.sentences import (
     STEPS_ASIDE,
     STORE_OUTDATED,
 )
+from distroml.model.layout.obstacles import Obstacle
 from distroml.model.layout.script_facts import Handover, ScriptFact
 from distroml.model.reports import (
     MISCONFIGURED_EXIT,
@@ -400,8 +401,8 @@ class Membership:
             if self._manager.launcher and self._has_outdated_store:
                 # Another rank's error would be mistaken for an error of the script, and fail the run.
                 return self._failed(program, observer, 1)
-            if reason := self._survival.kill_if_restart_needed():
-                return Departure("it gave up", _given_up(reason))
+            if obstacle := self._survival.kill_if_restart_needed():
+                return Departure("it gave up", _given_up(obstacle))
             self._check()
             if self.progress.counted:
                 self._check_options()
@@ -425,10 +426,10 @@ class Membership:
             return self._failed(program, observer, exit_code)
         if exit_code == 0:
             self._poll(observer)
-            if reason := self._survival.kill_if_restart_needed(
+            if obstacle := self._survival.kill_if_restart_needed(
                 "it ended" if self._survival.is_loading else ""
             ):
-                return Departure("it gave up", _given_up(reason))
+                return Departure("it gave up", _given_up(obstacle))
             self._check_options()
         return self._finish(observer, exit_code, stopped=exit_code != 0)
 
@@ -598,11 +599,16 @@ class Membership:
         if not refusal and self._is_on_trial:
             refusal = self._context.warm.give_up_if_failed(program, exit_code, error)
         if refusal:  # the script is not at fault
-            end = replace(end, error=STEPS_ASIDE + refusal, code=CauseCode.WARM_FAILED)
+            end = replace(end, error=STEPS_ASIDE + str(refusal), code=CauseCode.WARM_FAILED)
         if end.code in (CauseCode.WARM_FAILED, CauseCode.SETUP_REPEATED):
             exit_code, error = 0, ""
-        if reason := self._survival.kill_if_restart_needed(error):
-            end = replace(end, error=GIVEN_UP + reason, code=CauseCode.IN_PLACE_FAILED)
+        if obstacle := self._survival.kill_if_restart_needed(error):
+            end = replace(
+                end,
+                error=GIVEN_UP + str(obstacle),
+                code=CauseCode.IN_PLACE_FAILED,
+                obstacle=obstacle.code,
+            )
         elif self._manager.await_shutdown():
             end = replace(end, error=HOST_LEAVES, code=CauseCode.HOST_LEAVES)
         elif self._has_outdated_store:
@@ -612,7 +618,7 @@ class Membership:
             by_itself = not (is_peer_connection_error(end.error) or network_error_in(end.error))
             by_itself &= not has_lost_child(end)
             is_excused = (
-                reason or device_error_in(end.error) or end.code is CauseCode.STATE_UNUSABLE
+                obstacle or device_error_in(end.error) or end.code is CauseCode.STATE_UNUSABLE
             )
             if by_itself and not is_excused:
                 self._note_failure(error)
@@ -727,7 +733,11 @@ class Membership:
         )
 
 
-def _given_up(reason: str) -> ProgramEnd:
+def _given_up(obstacle: Obstacle) -> ProgramEnd:
     return ProgramEnd(
-        exit_code=1, at=host_time(), error=GIVEN_UP + reason, code=CauseCode.IN_PLACE_FAILED
+        exit_code=1,
+        at=host_time(),
+        error=GIVEN_UP + str(obstacle),
+        code=CauseCode.IN_PLACE_FAILED,
+        obstacle=obstacle.code,
     )

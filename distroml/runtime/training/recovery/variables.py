@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from blake3 import blake3
 
-from distroml.model.layout.script_facts import Risk
+from distroml.model.layout.obstacles import Obstacle
 from distroml.runtime.training.recovery.transfer import gather_short
 from distroml.runtime.training.state import arithmetic_flags, guesses
 from distroml.runtime.training.state.changes.observed import risks
@@ -48,7 +48,7 @@ class _Finding(NamedTuple):
     digest: bytes
     is_common: bool
     is_kept: bool
-    risk: Risk | None
+    risk: Obstacle | None
 
 
 class _Verdicts(NamedTuple):
@@ -79,7 +79,7 @@ class VariableSync(AttemptObserver):
         self._late: set[Address] = set()
         self._staged: dict[Address, list[bytes]] | None = None
         """The mirrors of the step in progress."""
-        self._risks: dict[object, Risk] = {}
+        self._risks: dict[object, Obstacle] = {}
         self._announced: set[Address] = set()
         self._steps = self._evaluations = 0
         self._may_differ = self._begins_run = False
@@ -282,7 +282,7 @@ class VariableSync(AttemptObserver):
         for address in sorted(tracker.tracked.keys() - self._announced - variable_risks.keys()):
             self._announced.add(address)
             warn_if_unmerged(address, tracker.inventory, self._places)
-        at_risk: dict[object, Risk] = dict.fromkeys(buffers, risks.LATE_BUFFER)
+        at_risk: dict[object, Obstacle] = dict.fromkeys(buffers, risks.LATE_BUFFER)
         at_risk.update(variable_risks.items())
         if at_risk == self._risks and not tracker.failure:
             return
@@ -297,7 +297,7 @@ class VariableSync(AttemptObserver):
                     f"{risk.advice[0].upper()}{risk.advice[1:]}.",
                 )
 
-    def _risk_of(self, address: Address) -> Risk | None:
+    def _risk_of(self, address: Address) -> Obstacle | None:
         variables, variable = self._variables, self._tracker.tracked[address]
         if variable.is_common:
             return None

@@ -11,6 +11,7 @@ from distroml.model import FailureKind, JobStatus, NodeStatus
 from distroml.model import commands as c
 from distroml.model.jobs.evidence.sentences import GIVEN_UP, STEPS_ASIDE
 from distroml.model.jobs.incidents import Attempt
+from distroml.model.layout.obstacles import GivenUp
 from distroml.model.layout.script_facts import ScriptFact
 from distroml.model.reports import Marks, ProgramEnd, WorkerPhase
 from distroml.runtime.agent.assignment import next_join
@@ -186,6 +187,22 @@ def test_a_new_process_that_gives_up_cannot_fail_the_job() -> None:
     scene = attempting()
     script_ends(scene, 78, f"{GIVEN_UP}its folder exists")
     assert begin_attempt(scene) == "its folder exists"
+
+
+DIFFERS = GivenUp.REPLAY_DIFFERS(step=3, rank=1, difference="sends other values")
+
+
+@pytest.mark.parametrize(
+    ("reason", "code"),
+    [("in other words", DIFFERS.code), (DIFFERS.reason, "")],
+    ids=["with its code", "as release 0.5.0 says it"],
+)
+def test_new_workers_learn_the_obstacle_that_has_ended_the_recovery(reason: str, code: str) -> None:
+    scene = attempting()
+    end = ProgramEnd(exit_code=1, at=scene.wall_s, error=GIVEN_UP + reason, obstacle=code)
+    scene.change(1, phase=WorkerPhase.PARKED, program_end=end, parked_at=scene.wall_s)
+    assert begin_attempt(scene) == reason
+    assert next_join(scene.job(), 0).obstacle == DIFFERS.code
 
 
 def test_a_warm_process_that_steps_aside_uses_up_no_restart_and_no_attempt() -> None:

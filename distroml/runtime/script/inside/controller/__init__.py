@@ -13,6 +13,7 @@ from typing import Any, NoReturn, Protocol, TypeVar
 
 from msgspec.structs import replace
 
+from distroml.model.layout.obstacles import NoReplay, NotWarm, Obstacle
 from distroml.model.layout.script_plan import Front, Observed, Restore, plan_of
 from distroml.runtime.script.inside import log, rehearsal
 from distroml.runtime.script.inside.controller import resuming
@@ -48,9 +49,9 @@ class Recovery(Protocol):
     def is_between_steps(self) -> bool: ...
     @property
     def is_active(self) -> bool: ...
-    def fall_back(self, reason: str) -> None: ...
-    def restart(self, reason: str) -> NoReturn: ...
-    def leave(self, reason: str) -> None: ...
+    def fall_back(self, obstacle: Obstacle) -> None: ...
+    def restart(self, obstacle: Obstacle) -> NoReturn: ...
+    def leave(self, obstacle: Obstacle) -> None: ...
     def resume_point(self) -> ResumePoint | None: ...
     def steer(self) -> ResumePoint | None: ...
     def step_boundary(self, step: int, state: Inventory, position: Any) -> None: ...
@@ -62,7 +63,7 @@ class Recovery(Protocol):
     def decide(self, value: T) -> T: ...
 
 
-alone.why_unguarded = lambda: session.reason
+alone.why_unguarded = lambda: session.obstacle
 _recovery: Recovery = session
 _observed = Observed()
 _own_save: OwnSave = int
@@ -98,7 +99,7 @@ def observe_sharding(name: str) -> None:
 
 
 def begin_loop(
-    name: str, every: int | None, obstacle: str = "", training: Training | None = None
+    name: str, every: int | None, obstacle: Obstacle | None = None, training: Training | None = None
 ) -> WarmLoop | None:
     """Begin the rollback of a script's own loop, or return None if it can take no snapshots. All ranks decide the same.
 
@@ -126,15 +127,17 @@ def _observe(**facts: Any) -> None:
     is_loop = _observed.front is Front.LOOP
     # A single rank never has a session, which is no obstacle to a rollback.
     is_replay_over = not is_loop and _recovery.keeps_survivors and options.ranks > 1
-    plan = plan_of(options, replace(_observed, obstacle=session.reason * is_replay_over))
+    plan = plan_of(
+        options, replace(_observed, obstacle=session.obstacle if is_replay_over else None)
+    )
     if is_loop:
         if options.in_place:
-            _recovery.leave(f"{plan.reason}, which restarts all ranks from memory")
+            _recovery.leave(NoReplay.MARKED_LOOP(cause=plan.reason))
     elif plan.restore is Restore.ROLLBACK and _recovery.keeps_survivors:
         if log.begins_loop():
             _recovery = Rollback(lambda: _own_save())
-            rehearsal.decline(f"{plan.reason}, so all of its ranks restart after a failure")
-        session.fall_back(plan.reason)
+            rehearsal.withdraw(NotWarm.ROLLS_BACK(cause=plan.reason))
+        session.fall_back(NoReplay.NO_REPLICA(cause=plan.reason))
     elif plan.takes_snapshots and _recovery is session:
         _recovery = ReplayWithSnapshots(lambda: _own_save())
 
@@ -149,23 +152,23 @@ def is_active() -> bool:
     return _recovery.is_active
 
 
-def fall_back(reason: str) -> None:
-    """Disable recovery in place and log ``reason``, so that a failure restarts the script.
+def fall_back(obstacle: Obstacle) -> None:
+    """Disable recovery in place and log ``obstacle``, so that a failure restarts the script.
 
     If it is called before ``init_process_group``, torch's own process groups are used.
     """
     if _observed.front is Front.NONE:  # a single rank has no session that would report the reason
         _observe(front=Front.FRAMEWORK)
-    _recovery.fall_back(reason)
+    _recovery.fall_back(obstacle)
 
 
-def restart(reason: str) -> NoReturn:
+def restart(obstacle: Obstacle) -> NoReturn:
     """Restart all ranks from the script's own checkpoint.
 
     Raises:
         DistroMLError: the rendezvous has not taken place.
     """
-    _recovery.restart(reason)
+    _recovery.restart(obstacle)
 
 
 def resume_point() -> ResumePoint | None:

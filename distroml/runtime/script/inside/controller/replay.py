@@ -7,6 +7,7 @@ from typing import Any, NoReturn, TypeVar
 
 from distroml.errors import DistroMLError
 from distroml.model.jobs.evidence.sentences import GIVES_WAY
+from distroml.model.layout.obstacles import NoSnapshot, NotResumed, Obstacle
 from distroml.runtime.script.inside import log
 from distroml.runtime.script.inside.controller import resuming, saved_state
 from distroml.runtime.script.inside.controller.resuming import OwnSave, Place
@@ -52,23 +53,23 @@ class ReplayWithSnapshots:
     def is_between_steps(self) -> bool:
         return session.is_between_steps
 
-    def fall_back(self, reason: str) -> None:
+    def fall_back(self, obstacle: Obstacle) -> None:
         if self._goal is not None:
-            self.restart(reason)  # this process has skipped loading the script's checkpoint
-        session.fall_back(reason)
+            self.restart(obstacle)  # this process has skipped loading the script's checkpoint
+        session.fall_back(obstacle)
 
-    def restart(self, reason: str) -> NoReturn:
+    def restart(self, obstacle: Obstacle) -> NoReturn:
         if self._goal is None or self._training is None:
-            session.restart(reason)
-        self._training.refuse_if_edited(reason)
+            session.restart(obstacle)
+        self._training.refuse_if_edited(str(obstacle))
         self._training.distrust()
-        raise DistroMLError(f"{reason}. {GIVES_WAY}")
+        raise DistroMLError(f"{obstacle}. {GIVES_WAY}")
 
-    def leave(self, reason: str) -> None:
+    def leave(self, obstacle: Obstacle) -> None:
         if (training := self._training) is not None and not training.snapshot_count:
             self._training = None
             training.put_back()
-        session.leave(reason)
+        session.leave(obstacle)
 
     def resume_point(self) -> ResumePoint | None:
         self._meet()
@@ -142,24 +143,24 @@ class ReplayWithSnapshots:
 
     def _begin(self, state: Inventory, here: ResumePoint) -> None:
         if self._goal not in (None, here):
-            self.restart(f"the restart has come to {here}, not to {self._goal}")
+            self.restart(NotResumed.OTHER_PLACE(reached=here, expected=self._goal))
         if (loop := session.loop) is None or not self.is_active:
-            self._stop(session.reason)
+            self._stop(session.obstacle)
             return
         buckets.fixed.update(session.wrappers)
         try:
             self._state = resuming.state_of(state, loop.note_changes)
         except Exception as error:  # the script's objects may raise anything
-            reason = f"its state cannot be copied ({type(error).__name__}: {error})"
-            (self._stop if self._goal is None else self.restart)(reason)
+            obstacle = NoSnapshot.NOT_COPIED(error=error)
+            (self._stop if self._goal is None else self.restart)(obstacle)
         if loop.is_joining and self._state is not None:
             end_setup(self._state)
         if self._training is not None and self._state is not None:
             self._training.protect(self._state)
             self._training.resume(here.step, self._place(here.position))
         self._goal, loop.on_fall_back = None, self._stop
-        if loop.reason:
-            self._stop(loop.reason)
+        if loop.obstacle:
+            self._stop(loop.obstacle)
 
     def _pass(self, loop: Loop, step: int, position: Any) -> None:
         session.end_step()
@@ -176,7 +177,7 @@ class ReplayWithSnapshots:
             training.close()
         training = self._connect(group)
         if self._state is None:
-            self._stop("its state cannot be copied")
+            self._stop(NoSnapshot.NO_STATE())
         elif training is not None:
             training.protect(self._state)
             with training.unless_late():
@@ -186,10 +187,10 @@ class ReplayWithSnapshots:
     def _place(self, position: Any) -> tuple[Any, ...]:
         return tuple(Place(0, position, self._decisions))
 
-    def _stop(self, reason: str) -> None:
+    def _stop(self, obstacle: Obstacle | None) -> None:
         """Make all ranks take no more snapshots, as after a fallback, which ends the frameworks' reports of steps."""
         if (training := self._training) is not None:
-            training.abort(reason)
+            training.abort(str(obstacle or ""))
             has_ended = session.loop is not None and session.loop.has_ended
             if training.rank_info.rank == 0 and not (training.is_on_request or has_ended):
-                self._reports.obstacle(reason)
+                self._reports.report(obstacle)

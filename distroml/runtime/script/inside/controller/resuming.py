@@ -7,6 +7,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any, NamedTuple
 
+from distroml.model.layout.obstacles import NotResumed
 from distroml.runtime.script.inside.restore.rollback.blobs.tensors import State
 from distroml.runtime.script.inside.restore.rollback.training import Training
 from distroml.runtime.script.inside.state.edits import schedules
@@ -51,7 +52,7 @@ def recover(training: Training, own_save: OwnSave) -> Place | None:
         if may_be_marked:
             training.put_back()
         else:
-            training.drop("is from another loop", is_lost=True)
+            training.drop(NotResumed.ANOTHER_LOOP(step=training.label.step))
         return None
     place = Place(*training.position())
     return place._replace(decisions=[]) if training.is_branch else place

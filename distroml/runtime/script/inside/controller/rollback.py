@@ -13,6 +13,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from distroml.errors import DistroMLError
 from distroml.model.jobs.evidence.sentences import GIVES_WAY
+from distroml.model.layout.obstacles import NoSnapshot, NotResumed, Obstacle
 from distroml.runtime.script.inside import log
 from distroml.runtime.script.inside.controller import resuming
 from distroml.runtime.script.inside.controller.resuming import OwnSave, Place
@@ -54,20 +55,20 @@ class Rollback:
     def is_active(self) -> bool:
         return self._is_active and os.getpid() == self._pid
 
-    def fall_back(self, reason: str) -> None:
+    def fall_back(self, obstacle: Obstacle) -> None:
         if self._goal is not None and self.is_active:
-            self.restart(reason)  # this process has skipped loading the script's checkpoint
-        self._give_up(reason)
+            self.restart(obstacle)  # this process has skipped loading the script's checkpoint
+        self._give_up(obstacle)
 
-    def restart(self, reason: str) -> NoReturn:
-        self._give_up(reason)
-        raise DistroMLError(f"{reason}. {GIVES_WAY}")
+    def restart(self, obstacle: Obstacle) -> NoReturn:
+        self._give_up(obstacle)
+        raise DistroMLError(f"{obstacle}. {GIVES_WAY}")
 
-    def leave(self, reason: str) -> None:
+    def leave(self, obstacle: Obstacle) -> None:
         training, self._is_active = self._training, False
         if training is not None and not (training.is_closed or training.snapshot_count):
             training.put_back()
-        report("")
+        report(None)
 
     def resume_point(self) -> ResumePoint | None:
         return self._goal if self._meet() else None
@@ -79,7 +80,7 @@ class Rollback:
 
     def step_boundary(self, step: int, state: Inventory, position: Any) -> None:
         if self._state is not None and (state is not self._state or self._has_ended):
-            self.fall_back("it has a second training loop, to which a restart could not be steered")
+            self.fall_back(NoSnapshot.SECOND_FRAMEWORK_LOOP())
         if (training := self._meet()) is None:
             return
         self.is_between_steps, self._decided = True, 0
@@ -152,28 +153,28 @@ class Rollback:
 
     def _begin(self, training: Training, state: Inventory, here: ResumePoint) -> None:
         if self._goal not in (None, here):
-            self.restart(f"the restart has come to {here}, not to {self._goal}")
+            self.restart(NotResumed.OTHER_PLACE(reached=here, expected=self._goal))
         self._state, self._goal, self._is_steered = state, None, False
         self._boundary = self._snapshot_boundary or 1
         try:
             training.protect(resuming.state_of(state))
         except Exception as error:  # the script's objects may raise anything
-            reason = f"its state cannot be copied ({type(error).__name__}: {error})"
-            (self._give_up if training.label is None else self.restart)(reason)
+            obstacle = NoSnapshot.NOT_COPIED(error=error)
+            (self._give_up if training.label is None else self.restart)(obstacle)
             return
         training.resume(here.step, self._place(training, here.position))
 
     def _place(self, training: Training, position: Any) -> tuple[Any, ...]:
         return tuple(Place(self._boundary, position, training.notes.decisions.get(0, [])))
 
-    def _give_up(self, reason: str) -> None:
+    def _give_up(self, obstacle: Obstacle) -> None:
         if self.is_active:
             self._is_active = False
             if self._training is None:
-                report(reason)
+                report(obstacle)
             else:
                 self._training.end()
-                self._training.give_up(reason)
+                self._training.give_up(obstacle)
 
     def _backward(self, backward: Callable[..., None], /, *arguments: Any, **named: Any) -> None:
         self.is_between_steps = False

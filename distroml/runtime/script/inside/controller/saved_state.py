@@ -9,10 +9,10 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from distroml.model.layout.obstacles import GivenUp, NoReplay, NoSnapshot, NotResumed, Obstacle
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.script.inside import log
 from distroml.runtime.script.inside.restore.replay.collectives.peers import Peers
-from distroml.runtime.script.inside.restore.replay.loop import RANKS_DIFFER, REPLAY_DIFFERS
 from distroml.runtime.script.inside.restore.replay.session import session
 from distroml.runtime.script.inside.restore.rollback.files.keeper import Files, Saved
 from distroml.runtime.script.inside.restore.rollback.kept.loading import Loader
@@ -44,33 +44,35 @@ def connect(group: RankGroup, reports: Reports) -> SnapshotsInReplay | None:
     except (CollectiveBroken, OSError) as error:
         meeting.abort(str(error))
         if not group.broken:  # else the next generation tries again
-            reports.obstacle(f"its ranks cannot set up snapshots ({error})")
+            reports.report(NoSnapshot.NOT_SET_UP(error=str(error)))
         return None
     if isinstance(training, SnapshotsInReplay):
         return training
-    report("")  # survivors are at no risk
-    reports.obstacle("its worker keeps no snapshots")
+    report(None)  # survivors are at no risk
+    reports.report(NoSnapshot.NO_KEEPER())
     meeting.decline()
     return None
 
 
-def why_disproved(rank_info: RankInfo) -> str:
-    """Return why the recovery that was just given up speaks against all snapshots, or an empty string.
+def why_disproved(rank_info: RankInfo) -> Obstacle | None:
+    """Return why the recovery that was just given up speaks against all snapshots, or None.
 
     Without a save of its own, a script whose replay has differed would have to begin again.
     """
-    if RANKS_DIFFER in rank_info.given_up:
-        return "a snapshot may hold the weights on which the ranks have differed"
-    if REPLAY_DIFFERS in rank_info.given_up and rank_info.has_save:
-        return "a snapshot would lack the same state as the new process"
-    return ""
+    if (given_up := rank_info.given_up) is None:
+        return None
+    if given_up.is_a(NoReplay.RANKS_DIFFER):
+        return NotResumed.RANKS_DIFFERED()
+    if given_up.is_a(GivenUp.REPLAY_DIFFERS) and rank_info.has_save:
+        return NotResumed.REPLAY_DIFFERED()
+    return None
 
 
 class QuietReports(Reports):
     """Leaves the reports on steps and protection to the session, and warns only of what the state directory lacks."""
 
     def __init__(self) -> None:
-        self._said: set[str] = set()
+        self._said: set[Obstacle] = set()
 
     def begins(self, completed: Callable[[], int], *, is_resumed: bool) -> None:
         if is_resumed:
@@ -90,13 +92,13 @@ class QuietReports(Reports):
 
     def is_at_risk(self) -> bool:
         if is_at_risk := log.is_at_risk(*_RISKS_TO_SURVIVORS):
-            self.obstacle("a part of it cannot be copied")
+            self.report(NoSnapshot.PART_NOT_COPIED())
         return is_at_risk
 
-    def obstacle(self, why: str) -> None:
-        if why and why not in self._said and len(self._said) < MAX_WARNINGS:
-            self._said.add(why)
-            say(f"distroml: the script's newer state is not kept: {why}")
+    def report(self, obstacle: Obstacle | None) -> None:
+        if obstacle and obstacle not in self._said and len(self._said) < MAX_WARNINGS:
+            self._said.add(obstacle)
+            say(f"distroml: the script's newer state is not kept: {obstacle}")
 
 
 class _Generation:
@@ -197,13 +199,13 @@ class SnapshotsInReplay(Training):
             self.verifier.end()
             self.abort(str(error))
             if self._snapshots.network.has_timed_out:
-                self._reports.obstacle("a rank has not come within the script's timeout")
+                self._reports.report(NoSnapshot.ABSENT_RANK())
 
-    def _why_suspect(self, known: Notes, loader: Loader | None) -> str:
-        if reason := why_disproved(self.rank_info):
+    def _why_suspect(self, known: Notes, loader: Loader | None) -> Obstacle | None:
+        if obstacle := why_disproved(self.rank_info):
             known.resumed_step = 0  # so that all kept states give way too
-            return reason
-        if REPLAY_DIFFERS in self.rank_info.given_up:
+            return obstacle
+        if (given_up := self.rank_info.given_up) and given_up.is_a(GivenUp.REPLAY_DIFFERS):
             self.say(
                 "the script has no save of its own; from a snapshot, its result may differ from an undisturbed run's"
             )

@@ -8,6 +8,7 @@ import zlib
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
+from distroml.model.layout.obstacles import NotWarm
 from distroml.runtime.script.inside import rehearsal
 from distroml.runtime.script.inside.groups.detachable.link import link
 from distroml.runtime.script.inside.groups.detachable.recording import RecordedCalls
@@ -50,7 +51,7 @@ class Recording(NamedTuple):
         if not rehearsal.is_rehearsing():
             return None
         if not (data := rehearsal.recording()).startswith(_FORMAT):
-            rehearsal.refuse("its rank runs another version of DistroML")
+            rehearsal.refuse(NotWarm.OTHER_VERSION())
         recording: Recording = pickle.loads(zlib.decompress(memoryview(data)[len(_FORMAT) :]))
         return recording
 

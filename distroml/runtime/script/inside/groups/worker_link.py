@@ -10,6 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from distroml.errors import DistroMLError
+from distroml.model.layout.obstacles import Obstacle
 from distroml.runtime.control.messages import (
     Abort,
     Join,
@@ -92,10 +93,10 @@ class WorkerLink:
         self._left.set()
         self._channel.send(Leaving())
 
-    def restart(self, reason: str) -> None:
+    def restart(self, obstacle: Obstacle) -> None:
         """Request that the scripts of all ranks be killed and restarted."""
         self._left.set()
-        self._channel.send(Restarting(reason=reason))
+        self._channel.send(Restarting(obstacle=obstacle))
 
     def finish(self) -> None:
         """Report that all ranks reached the end of the script, so that a later crash is not a failure."""

@@ -16,6 +16,10 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    Named = tuple[str, dict[str, str]]
+    Told = Named | dict[str, str]
+    """An obstacle for the pipe: as ``obstacle`` names it, or the fields of one that DistroML has made."""
+
 DIRECTORY = "DISTROML_PROGRAM"
 """The variable with the program directory, to which the paths below are relative.
 
@@ -123,6 +127,12 @@ _ROUTINE = frozenset(("Stepped", "Counted", "Logged", "Checked", "Paced", "InMem
 """The messages of calm training, for which the bell does not ring."""
 MAX_UNRUNG_BYTES = 24 * 1024
 """The size of the routine messages of one second at which it rings all the same, before the smallest pipe is full."""
+MAX_DETAIL_CHARACTERS = 300
+
+
+def obstacle(code: str, **details: object) -> Named:
+    """Name an entry of ``distroml.model.layout.obstacles``, which this package cannot import."""
+    return code, {name: str(detail)[:MAX_DETAIL_CHARACTERS] for name, detail in details.items()}
 
 
 def is_under_torchrun() -> bool:

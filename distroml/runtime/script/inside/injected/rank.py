@@ -58,6 +58,7 @@ if TYPE_CHECKING:
     from .evidence.watching.watch import Watch
     from .hooks.listing import Listing
     from .in_place.originals import Guard
+    from .line import Told
     from .sources import Sources
     from .standby.gate import Gate
     from .standby.rehearsal import Rehearsal
@@ -67,8 +68,6 @@ if TYPE_CHECKING:
     from .workdir.undo.recorder import Recorder
     from .workdir.unread_saves import UnreadSaves
 
-MAX_REASON_CHARACTERS, MAX_ADVICE_CHARACTERS = 450, 220
-"""The length limits that let an escaped reason and its advice fit into one line of the pipe."""
 MAX_UNTOLD_STEPS = 16
 _FRAMEWORKS = ("transformers.trainer", "lightning.pytorch.", "pytorch_lightning.", "accelerate.")
 _NEEDED_AT_RELEASE = (
@@ -192,8 +191,8 @@ class Rank:
 
         They are sent if recovery in place is disabled before the first step boundary.
         """
-        self._risks: dict[str, tuple[str, str]] = {}
-        """The active risks to recovery in place, as (reason, advice) by reporting source, oldest first."""
+        self._risks: dict[str, Told] = {}
+        """The active obstacles by reporting source, oldest first."""
         self.own_count: Callable[[], int] | None = None
         """A callback that returns the number of completed steps, if the script's loop counts them itself."""
         self.tell_drill: Callable[[str, str], None] | None = None
@@ -244,17 +243,12 @@ class Rank:
             os._exit(1)  # or Python would run the script unfenced, next to the active rank
         return self._gate
 
-    def offer_recording(self, recording: bytes) -> None:
-        try:
-            with callers.Unseen(), open(os.path.join(self._directory, RECORDING), "wb") as file:
-                file.write(recording)
-        except OSError as error:
-            self.tell("Recorded", f"its recording cannot be written ({error.strerror})")
-        else:
-            self._line.tell("Recorded")
+    def write_recording(self, recording: bytes) -> None:
+        with callers.Unseen(), open(os.path.join(self._directory, RECORDING), "wb") as file:
+            file.write(recording)
 
-    def tell(self, kind: str, *reasons: str) -> None:
-        self._line.tell(kind, *map(_shortened, reasons))
+    def tell(self, kind: str, *fields: object) -> None:
+        self._line.tell(kind, *fields)
 
     def resume_after(self, await_release: Callable[[], dict[str, str]]) -> None:
         """Wait as a survivor that has discarded its step, and then become a rank of the next generation."""
@@ -264,8 +258,8 @@ class Rank:
         self._stepped.clear()
         self._is_saving = False
 
-    def refuse(self, reason: str) -> NoReturn:
-        self.tell("Refuses", reason)
+    def refuse(self, obstacle: Told) -> NoReturn:
+        self.tell("Refuses", obstacle)
         os._exit(1)  # the script could catch an error, and its exit handlers could have effects
 
     def _is_held(self) -> bool:
@@ -420,28 +414,24 @@ class Rank:
     def loop_ended(self) -> None:
         self._boundaries.watch_saves(watches=False)
 
-    def falls_back(self, reason: str) -> None:
+    def falls_back(self, obstacle: Told) -> None:
         self.loop_ended()
         step = self._own_step() if self._has_caught_up else None
-        self._line.tell("FallsBack", _shortened(reason), step)
+        self._line.tell("FallsBack", obstacle, step)
         while self._unreported_steps and not self._has_caught_up:
             self._line.tell("Stepped", *self._unreported_steps.pop(0))
 
-    def at_risk(self, source: str, reason: str, advice: str) -> None:
-        """Record why a failure would now force a restart, or withdraw ``source``'s report if ``reason`` is empty.
-
-        Only the oldest active report is sent to the worker.
-        """
+    def at_risk(self, source: str, obstacle: Told | None) -> None:
         before = self._oldest_risk()
-        if reason:
-            self._risks[source] = _shortened(reason), advice[:MAX_ADVICE_CHARACTERS]
+        if obstacle:
+            self._risks[source] = obstacle
         else:
             self._risks.pop(source, None)
         if (oldest := self._oldest_risk()) != before:
-            self._line.tell("AtRisk", *oldest)
+            self._line.tell("AtRisk", oldest)
 
-    def _oldest_risk(self) -> tuple[str, str]:
-        return next(iter(self._risks.copy().values()), ("", ""))  # other threads may report too
+    def _oldest_risk(self) -> Told | None:
+        return next(iter(self._risks.copy().values()), None)  # other threads may report too
 
     def is_at_risk(self, *but_for: str) -> bool:
         return bool(self._risks.copy().keys() - {*but_for})
@@ -703,10 +693,3 @@ def _is_compiling() -> bool:
     return (
         hasattr(getattr(torch, "compiler", None), "is_compiling") and torch.compiler.is_compiling()
     )
-
-
-def _shortened(reason: str) -> str:
-    """Drop the middle of a long reason, whose end has the advice. This package cannot import DistroML's own function."""
-    half = MAX_REASON_CHARACTERS // 2 - 4
-    is_long = len(reason) > MAX_REASON_CHARACTERS
-    return f"{reason[:half]} [...] {reason[-half:]}" if is_long else reason

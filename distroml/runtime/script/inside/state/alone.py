@@ -6,11 +6,11 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
-from distroml.errors import DistroMLError
+from distroml.model.layout.obstacles import Obstacle, Obstructed
 
 refuses_collectives = ContextVar("refuses_collectives", default=False)
 """Whether submitting a collective raises an error. Only the process groups of recovery in place obey it."""
-why_unguarded: Callable[[], str] = str
+why_unguarded: Callable[[], Obstacle | None] = lambda: None  # noqa: E731
 """A function that returns why the script's collectives are no longer intercepted. Recovery in place sets it."""
 
 
@@ -22,8 +22,8 @@ def without_collectives() -> Iterator[None]:
         DistroMLError: the block issues a collective, or the script has fallen back, so that its collectives are no
             longer intercepted.
     """
-    if reason := why_unguarded():
-        raise DistroMLError(reason)
+    if obstacle := why_unguarded():
+        raise Obstructed(obstacle)
     token = refuses_collectives.set(True)
     try:
         yield

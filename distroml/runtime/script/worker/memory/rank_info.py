@@ -8,7 +8,7 @@ from distroml.model.layout.placement import layout_of_shards
 from distroml.model.nodes.locations import dividing_tiers
 from distroml.runtime.control.messages import Join
 from distroml.runtime.script.inside.restore.rollback.plans import RankInfo
-from distroml.runtime.script.worker.processes.addresses import Offer
+from distroml.runtime.script.worker.processes.addresses import Offer, given_up
 from distroml.spec import JobSpec
 
 
@@ -41,7 +41,7 @@ def rank_info_of(join: Join, spec: JobSpec, store: str, offers: Sequence[Offer] 
         has_raised=any(offer.last_start.has_raised for offer in offers),
         failed_again=any(offer.last_start.is_again for offer in offers),
         has_save=any(offer.saves for offer in offers),
-        given_up=max([join.given_up, *(offer.last_start.given_up for offer in offers)]),
+        given_up=given_up(join, offers),
     )
 
 

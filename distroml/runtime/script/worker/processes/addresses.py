@@ -9,11 +9,14 @@ from __future__ import annotations
 
 import contextlib
 import socket
+from collections.abc import Iterable
 
 import msgspec
 from msgspec import Struct
 
 from distroml.common.decoders import decode_json
+from distroml.model.layout.obstacles import Obstacle, one_of
+from distroml.runtime.control.messages import Join
 from distroml.runtime.script.worker.processes.file_server import FileServer
 from distroml.runtime.script.worker.processes.store.server import BACKLOG, StoreServer
 from distroml.runtime.script.worker.progress.tracker import Saves
@@ -29,7 +32,7 @@ class LastStart(Struct, frozen=True, array_like=True):
     """Whether the script failed before its first step, with a different error type than last time."""
     lacked_save: bool = False
     """Whether the script was told to resume, had no known checkpoint, and failed on a missing file."""
-    given_up: str = ""
+    given_up: Obstacle | None = None
     """The reason why a recovery in place failed, which forces all scripts to restart."""
     step: int = 0
     """The step after which ``error`` occurred."""
@@ -69,7 +72,7 @@ class Offer(Struct, frozen=True, array_like=True):
     """Whether the rank has a survivor of a loop, or a process that has rehearsed it."""
     is_held: bool = False
     """Whether it has such a survivor."""
-    objection: str = ""
+    objection: Obstacle | None = None
     """Why all ranks of a loop must restart nevertheless."""
 
     def encode(self) -> bytes:
@@ -148,3 +151,9 @@ def _reserve(host: str) -> socket.socket:
 
 def _family(host: str) -> socket.AddressFamily:
     return socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)[0][0]
+
+
+def given_up(join: Join, offers: Iterable[Offer]) -> Obstacle | None:
+    """Return why a worker, or else the coordinator, has given up the last recovery, if one has."""
+    known = one_of(offer.last_start.given_up for offer in offers)
+    return known or (Obstacle(join.given_up, code=join.obstacle) if join.given_up else None)

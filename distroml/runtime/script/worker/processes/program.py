@@ -21,7 +21,7 @@ from distroml.common.host import open_files
 from distroml.common.host.process_tree import descendants_of
 from distroml.common.text.losses import MAX_KINDS
 from distroml.errors import InvalidSpec
-from distroml.model.layout.script_facts import Risk
+from distroml.model.layout.obstacles import NotWarm, Obstacle
 from distroml.model.layout.script_plan import Front, Observed
 from distroml.runtime.script.inside import fronts
 from distroml.runtime.script.inside.injected import line
@@ -63,6 +63,7 @@ from distroml.runtime.script.worker.progress.pipe import (
     Unguarded,
     Waits,
     Warm,
+    received,
 )
 from distroml.spec.scripts import rehearsal_delay_s
 
@@ -174,7 +175,7 @@ class Program:
         self.why_unguarded = ""
         self.is_warm = False
         """Whether the process waits at a step boundary for a generation, after a rehearsal or a discarded step."""
-        self.refusal = ""
+        self.refusal: Obstacle | None = None
         """Why the process has ended its rehearsal, or its discarded step."""
         self.can_stay = self.prefers_save = self.has_saved_since_snapshot = False
         os.mkfifo(self.file(line.SURVIVOR_ORDERS), 0o600)
@@ -186,8 +187,8 @@ class Program:
         self.has_met = self.has_caught_up = self.is_elastic = False
         self.first_boundary: int | None = None
         """The number of completed steps when the process reached its first step boundary."""
-        self.risk: Risk | None = None
-        self.new_risks: deque[Risk] = deque(maxlen=MAX_KINDS)
+        self.risk: Obstacle | None = None
+        self.new_risks: deque[Obstacle] = deque(maxlen=MAX_KINDS)
         """The risks that nobody has taken out yet, including those that were withdrawn since."""
         self.needs_resume_argument = self.has_framework = False
         self.elastic_loop: ElasticLoop | None = None
@@ -358,7 +359,7 @@ class Program:
             elif isinstance(message, CaughtUp):
                 self.has_caught_up, self.first_boundary = True, message.step
             elif isinstance(message, AtRisk):
-                self.risk = Risk(message.reason, message.advice) if message.reason else None
+                self.risk = received(message.obstacle)
                 self.new_risks += filter(None, [self.risk])
             elif isinstance(message, Trains):
                 self.needs_resume_argument = message.needs_resume_argument
@@ -372,7 +373,7 @@ class Program:
             elif isinstance(message, LostPeer):
                 self.has_lost_peer = True
             elif isinstance(message, Stays):
-                self.can_stay = not message.obstacle
+                self.can_stay = message.can_stay
             elif isinstance(message, InMemory):
                 self.has_saved_since_snapshot = self.has_lost_peer = False
                 self.snapshot_interval, self.rereading_s = (
@@ -395,19 +396,19 @@ class Program:
                 self.is_warm = True
                 self.stop_yielding()
             elif isinstance(message, Refuses):
-                self.refusal = self.refusal or message.reason
+                self.refusal = self.refusal or received(message.obstacle)
             elif isinstance(message, Recorded):
                 self._recorded = message
 
-    def take_recording(self) -> Recording | str | None:
+    def take_recording(self) -> Recording | Obstacle | None:
         """Return the script's new recording, or why it has none, or None if it has said nothing since the last call."""
         recorded, self._recorded = self._recorded, None
         if recorded is None or recorded.obstacle:
-            return recorded.obstacle if recorded else None
+            return received(recorded.obstacle) if recorded else None
         try:
             return Recording(self.file(line.RECORDING).read_bytes(), self._late)
         except OSError as error:
-            return f"its recording cannot be read ({error.strerror})"
+            return NotWarm.RECORDING_NOT_READ(error=error.strerror)
 
     def tree(self) -> list[int]:
         """Return the pids of the process and its descendants."""

@@ -15,6 +15,8 @@ from msgspec import Meta, Struct
 from distroml.common.decoders import JsonDecoder
 from distroml.model.jobs.evidence.ends import Disk
 from distroml.model.jobs.evidence.warnings import NotFinite, Pace
+from distroml.model.layout import obstacles
+from distroml.model.layout.obstacles import Obstacle
 from distroml.model.layout.script_plan import Front
 from distroml.runtime.script.inside.injected.line import BELL
 from distroml.runtime.script.inside.log import LAST_STEP
@@ -23,6 +25,12 @@ PIPE_BYTES = 1024 * 1024
 MAX_LINE_BYTES = 4096
 
 _Step = Annotated[int, Meta(ge=0, le=LAST_STEP)]
+_Told = Obstacle | tuple[str, dict[str, str]]
+"""An obstacle, or the code and details by which ``injected`` names one."""
+
+
+def received(told: _Told | None) -> Obstacle | None:
+    return obstacles.named(*told) if isinstance(told, tuple) else told
 
 
 class _News(Struct, frozen=True, tag=True, array_like=True):
@@ -74,7 +82,7 @@ class Unguarded(_News, frozen=True):
 class Recorded(_News, frozen=True):
     """The script has written the recording against which a standby process can rehearse, unless there is an obstacle."""
 
-    obstacle: str = ""
+    obstacle: _Told | None = None
 
 
 class Warm(_News, frozen=True):
@@ -82,9 +90,9 @@ class Warm(_News, frozen=True):
 
 
 class Stays(_News, frozen=True):
-    """A loop could stay in its process after a failure, unless there is an obstacle."""
+    """Whether a loop could stay in its process after a failure."""
 
-    obstacle: str
+    can_stay: bool
 
 
 class PrefersSave(_News, frozen=True):
@@ -98,7 +106,7 @@ class LostPeer(_News, frozen=True):
 class Refuses(_News, frozen=True):
     """A process that rehearses or discards a step has ended, because it could not go on without harm."""
 
-    reason: str
+    obstacle: _Told
 
 
 class Meets(_News, frozen=True):
@@ -173,16 +181,15 @@ class Logged(_News, frozen=True):
 class FallsBack(_News, frozen=True):
     """The script has disabled recovery in place, although the job requests it."""
 
-    reason: str
+    obstacle: _Told
     step: _Step | None = None
     """The number of steps that the script's loop had counted, or None if it had not started."""
 
 
 class AtRisk(_News, frozen=True):
-    """A failure would currently restart the script. An empty reason withdraws the report."""
+    """A failure would currently restart the script. None withdraws the report."""
 
-    reason: str
-    advice: str
+    obstacle: _Told | None
 
 
 class CaughtUp(_News, frozen=True):

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
+from distroml.model.layout.obstacles import GivenUp, Obstacle, Unsupported
 from distroml.runtime.control.messages import Join
 from distroml.runtime.script.worker.progress.tracker import ScriptProgress
 
@@ -33,8 +34,10 @@ def as_script_sees(join: Join, kept: Sequence[int | None]) -> Join:
     return replace(join, local_rank=number, local_world_size=size, visible_gpus=gpus)
 
 
-def why_not_in_place(progress: ScriptProgress, *, has_attached: bool, has_ended: bool) -> str:
-    """Return why the script cannot recover in place, or an empty string while it still may.
+def why_not_in_place(
+    progress: ScriptProgress, *, has_attached: bool, has_ended: bool
+) -> Obstacle | None:
+    """Return why the script cannot recover in place, or None while it still may.
 
     Args:
         has_attached: whether a script has connected to its worker's relay, as recovery in place does.
@@ -43,20 +46,20 @@ def why_not_in_place(progress: ScriptProgress, *, has_attached: bool, has_ended:
     if progress.fallback:
         return progress.fallback
     if has_attached or not (has_ended or progress.counted or progress.has_process_group):
-        return ""
+        return None
     if not progress.is_python:
-        return "its command starts no Python that loads sitecustomize, as one with -I, -E or -S does not; start Python without these options"
-    return "it does not train with Trainer, Lightning or Accelerate on several ranks; for a loop of your own, use distroml.epochs and distroml.batches"
+        return Unsupported.NO_SITECUSTOMIZE()
+    return Unsupported.NO_FRAMEWORK()
 
 
-def why_not_joining(progress: ScriptProgress, error: str) -> str:
-    """Return why this replacement process, and any successor, cannot join the survivors, or an empty string.
+def why_not_joining(progress: ScriptProgress, error: str) -> Obstacle | None:
+    """Return why this replacement process, and any successor, cannot join the survivors, or None.
 
     Args:
         error: the error with which the newcomer exited, if any.
     """
     if progress.stepped_s is not None:
-        return ""
+        return None
     if progress.fallback:
-        return f"a new process cannot join the others: {progress.fallback}"
-    return f"a new process failed on its way to the others' step: {error}" if error else ""
+        return GivenUp.NEWCOMER_FALLS_BACK(cause=progress.fallback)
+    return GivenUp.NEWCOMER_FAILED(error=error) if error else None

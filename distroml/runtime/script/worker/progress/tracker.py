@@ -14,6 +14,7 @@ from enum import IntEnum
 from msgspec.structs import replace
 
 from distroml.model.jobs.evidence.warnings import Numerics
+from distroml.model.layout.obstacles import Obstacle
 from distroml.model.reports import StepTiming
 from distroml.runtime.control.messages import MetricRecord
 from distroml.runtime.control.worker_side.data_waits import DATA_WAIT
@@ -42,6 +43,7 @@ from distroml.runtime.script.worker.progress.pipe import (
     Started,
     Stepped,
     Trains,
+    received,
 )
 from distroml.runtime.script.worker.progress.saves import SaveTimes
 from distroml.runtime.script.worker.progress.warnings import WarningEvidence
@@ -90,8 +92,8 @@ class ScriptProgress:
         self.last_step_s: float | None = None
         self.meets_since_s: float | None = None
         self.has_process_group = False
-        self.fallback = ""
-        """The first reason that the script reported for not recovering in place."""
+        self.fallback: Obstacle | None = None
+        """The first obstacle for which the script has disabled recovery in place."""
         self.reported: dict[str, int] = {}
         """The highest step of each metric."""
         self._repeated: Mapping[str, int] = {}
@@ -176,10 +178,10 @@ class ScriptProgress:
                     self._has_caught_up = True
                 case Started():
                     self._is_python = True
-                case FallsBack(reason=reason, step=step):
+                case FallsBack(obstacle=obstacle, step=step):
                     if step and not self.fallback:  # the loop's last report may be steps behind
                         self.follow(step, now_s)
-                    self.fallback = self.fallback or reason
+                    self.fallback = self.fallback or received(obstacle)
                 case Notice(is_due=True) | NoticeIsDue(is_due=True):
                     self.has_ignored_saves = True
                 case Meets():

@@ -148,7 +148,7 @@ class Spare:
         )
         if standby.rehearsal.is_warm(launch):
             return Readiness.WARM
-        return Readiness.COLD if standby.rehearsal.why_none else Readiness.REHEARSING
+        return Readiness.COLD if standby.rehearsal.obstacle else Readiness.REHEARSING
 
     def _take(self, order: Rehearse) -> None:
         """Prepare for a new order, and drop the rehearsal unless it still fits."""

@@ -116,11 +116,11 @@ class RecoveryEvidence:
         if program.snapshot_interval is None:
             return []
         risks = [program.new_risks.popleft() for _ in range(len(program.new_risks))]
-        warnings = [(f"{NO_SNAPSHOTS}: {risk.reason}", risk.advice) for risk in risks]
+        warnings = [f"{NO_SNAPSHOTS}: {risk}" for risk in risks]
         if not self._has_warned_of_rereading and (seconds := _long_rereading_s(program)):
-            self._has_warned_of_rereading, delay = True, rereading(seconds)
-            warnings.append((delay.reason, delay.advice))
-        return ["; ".join(filter(None, warning)) for warning in warnings]
+            self._has_warned_of_rereading = True
+            warnings.append(str(rereading(seconds)))
+        return warnings
 
     def _recovery(
         self,
@@ -159,7 +159,7 @@ def _plan(program: Program, fact: ScriptFact) -> Plan | None:
     elif observed.front is Front.NONE and (program.has_framework or program.has_caught_up):
         observed = Observed(Front.FRAMEWORK)
     if fact.risk is not None and fact.recovery in (Recovery.RESTART, Recovery.UNKNOWN):
-        observed = replace(observed, obstacle=fact.risk.reason)
+        observed = replace(observed, obstacle=fact.risk)
     elif fact.recovery is Recovery.UNKNOWN:
         return None
     return plan_of(options_in(program.launch.environment), observed)

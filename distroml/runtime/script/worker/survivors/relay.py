@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Protocol
 
 from distroml.common.host.isolation.users import peer_of
-from distroml.common.text.shortening import shortened
 from distroml.errors import UNDECODABLE
+from distroml.model.layout.obstacles import Obstacle
 from distroml.runtime.control.messages import (
     Abort,
     Join,
@@ -79,7 +79,7 @@ class Relay:
         """The name of an abstract Unix socket."""
         self.progress: Progress | None = None
         """The script's latest progress report in the current generation."""
-        self.restarting = ""
+        self.restarting: Obstacle | None = None
         """Why the script has asked for a restart of all ranks."""
         self.done_pid: int | None = None
         """The pid of the process that sent ``Done``. A shell that started it may still be running."""
@@ -171,7 +171,7 @@ class Relay:
         """Disconnect a script that is gone, and clear its restart request and completion."""
         with self._changed:
             self.detach()
-            self.restarting, self.done_pid = "", None
+            self.restarting, self.done_pid = None, None
 
     def detach(self) -> None:
         """Close the connection to a script that has exited or left its loop."""
@@ -243,8 +243,8 @@ class Relay:
                     self._admit()
                 case Leaving():
                     self.detach()
-                case Restarting(reason=reason) if self.attached:
-                    self.restarting = shortened(reason, MAX_REASON_BYTES)
+                case Restarting(obstacle=obstacle) if self.attached:
+                    self.restarting = obstacle.shortened(MAX_REASON_BYTES)
                 case Done() if self.attached:
                     self.done_pid = self._pid
                 case Progress() if self._join and message.generation == self._join.generation:

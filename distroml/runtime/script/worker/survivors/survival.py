@@ -6,10 +6,10 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
-from distroml.model.layout.script_facts import Risk
+from distroml.model.layout.obstacles import GivenUp, NotWarm, Obstacle
 from distroml.runtime.control.messages import Join
 from distroml.runtime.control.worker_side.console import say
-from distroml.runtime.script.worker.processes.addresses import Offer
+from distroml.runtime.script.worker.processes.addresses import Offer, given_up
 from distroml.runtime.script.worker.processes.manager import ProcessManager
 from distroml.runtime.script.worker.progress.staying import (
     as_script_sees,
@@ -89,44 +89,43 @@ class Survival:
             self.in_place = False
         if not self.in_place:
             return offers, self._join
-        reasons = (offer.last_start.given_up for offer in offers)
-        if reason := next(filter(None, reasons), self._join.given_up):
+        if obstacle := given_up(self._join, offers):
             self._kill()
             offers = [replace(offer, survivor=False) for offer in offers]
         is_restart = self._join.generation > 1
         is_expected = self._join.has_kept_state or any(offer.has_fallen_back for offer in offers)
         if any(offer.survivor for offer in offers):
             self.is_newcomer, self._has_survivors = self._manager.program is None, True
-        elif is_restart and self._join.rank == 0 and (reason or not is_expected):
-            reason = reason or "no process that has the state is left"
-            say(f"distroml: all ranks restart from what the script has saved: {reason}")
+        elif is_restart and self._join.rank == 0 and (obstacle or not is_expected):
+            obstacle = obstacle or GivenUp.NO_SURVIVOR()
+            say(f"distroml: all ranks restart from what the script has saved: {obstacle}")
         local_ranks = [offer.local_rank if offer.survivor else None for offer in offers]
         return offers, as_script_sees(self._join, local_ranks)
 
-    def kill_if_restart_needed(self, error: str = "") -> str:
-        """Kill the script if all ranks must restart, and return the reason, or else an empty string.
+    def kill_if_restart_needed(self, error: str = "") -> Obstacle | None:
+        """Kill the script if all ranks must restart, and return why.
 
         ``error`` is the error with which the script exited, if any. The other ranks learn the reason at the next
         rendezvous.
         """
-        reason = self._compare_code() or self._relay.restarting
-        if not reason and self.is_newcomer:
-            reason = why_not_joining(self._progress, error)
-        if reason:
+        obstacle = self._compare_code() or self._relay.restarting
+        if not obstacle and self.is_newcomer:
+            obstacle = why_not_joining(self._progress, error)
+        if obstacle:
             self._manager.folder.pause()
             self._kill()
-            self._manager.last_start = replace(self._manager.last_start, given_up=reason)
-        return reason
+            self._manager.last_start = replace(self._manager.last_start, given_up=obstacle)
+        return obstacle
 
-    def give_up_rehearsals(self) -> str:
-        """If the script is a warm process that could not catch up, start no more of those, and return its reason."""
+    def give_up_rehearsals(self) -> Obstacle | None:
+        """If the script is a warm process that could not catch up, start no more of those, and return why."""
         manager, program = self._manager, self._manager.program
         if not (self.is_newcomer and program is not None and program.refusal):
-            return ""
-        manager.standby.rehearsal.bar(f"the last one could not take over: {program.refusal}")
+            return None
+        manager.standby.rehearsal.bar(NotWarm.LAST_ONE_FAILED(cause=program.refusal))
         return program.refusal
 
-    def risk(self, *, has_ended: bool) -> Risk | None:
+    def risk(self, *, has_ended: bool) -> Obstacle | None:
         """Return why a failure would restart the script although its job requests recovery in place, or None."""
         program = self._manager.program
         if not self.in_place or program is None or self.is_loading:
@@ -135,20 +134,19 @@ class Survival:
             self._progress, has_attached=self._relay.was_used, has_ended=has_ended
         )
         self._manager.has_fallen_back = bool(fallback) or program.has_loop
-        reason, _, advice = fallback.partition("; ")
-        return Risk(reason, advice) if fallback else program.risk
+        return fallback or program.risk
 
-    def _compare_code(self) -> str:
+    def _compare_code(self) -> Obstacle | None:
         """Name the files in which the script differs from other ranks or starts, and return why all ranks must restart.
 
         Only a generation with survivors restarts. The next one has none, so restarts cannot follow one another.
         """
         if (program := self._manager.program) is None:
-            return ""
+            return None
         code, again = program.code.copy(), program.reimported.copy()  # another thread adds to them
         conflicts = self._comparison.poll([*code.values()]) if self._comparison else []
         may_restart = self.in_place and self._has_survivors
-        reason, warning = versions.verdict(conflicts, may_restart=may_restart)
+        obstacle, warning = versions.verdict(conflicts, may_restart=may_restart)
         news = versions.news_of(code, self._manager.earlier_code, again)
         for text in {warning, news} - self._said - {""}:
             self._said.add(text)
@@ -156,4 +154,4 @@ class Survival:
                 self._manager.launcher.warn(text)
             else:
                 say(f"distroml: {text}")
-        return reason
+        return obstacle

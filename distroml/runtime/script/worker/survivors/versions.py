@@ -16,6 +16,7 @@ import msgspec
 
 from distroml.common.decoders import decode_json
 from distroml.common.text.quantities import first_of
+from distroml.model.layout.obstacles import GivenUp, Obstacle
 from distroml.runtime.script.worker.processes.store.client import set_unless_set
 from distroml.runtime.script.worker.progress.pipe import Imported
 
@@ -42,15 +43,15 @@ def conflict_between(first: Imported, second: Imported) -> Conflict | None:
     return Conflict(first.name, later.is_edit_of(earlier))
 
 
-def verdict(conflicts: Sequence[Conflict], *, may_restart: bool) -> tuple[str, str]:
-    """Return why all ranks must restart, or else what the user should know. Either may be empty."""
+def verdict(conflicts: Sequence[Conflict], *, may_restart: bool) -> tuple[Obstacle | None, str]:
+    """Return why all ranks must restart, or else what the user should know. That may be empty."""
     edited = first_of([conflict.name for conflict in conflicts if conflict.is_edit], MAX_NAMED)
     copies = first_of([conflict.name for conflict in conflicts], MAX_NAMED)
     if edited and may_restart:
-        return f"{edited} changed during the run, so the ranks would run different versions", ""
+        return GivenUp.CODE_EDITED(files=edited), ""
     if edited:
-        return "", f"{edited} changed during the run, and the ranks run different versions; start the run again"  # fmt: skip
-    return "", copies and f"the ranks run different versions of {copies}; give all hosts the same"
+        return None, f"{edited} changed during the run, and the ranks run different versions; start the run again"  # fmt: skip
+    return None, copies and f"the ranks run different versions of {copies}; give all hosts the same"
 
 
 def news_of(code: Mapping[str, Imported], earlier: Mapping[str, Imported], again: Set[str]) -> str:

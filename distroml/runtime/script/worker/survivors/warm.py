@@ -12,12 +12,13 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from distroml.model.layout.obstacles import NotWarm, Obstacle
 from distroml.model.reports import CRASHES, fatal_signal, is_peer_connection_error
 from distroml.runtime.control.messages import Join
 from distroml.runtime.control.worker_side.barriers import BarrierTimeout, WorkerBarriers
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.script.inside.injected import line
-from distroml.runtime.script.worker.processes.addresses import Offer
+from distroml.runtime.script.worker.processes.addresses import Offer, given_up
 from distroml.runtime.script.worker.processes.alarm import Alarm
 from distroml.runtime.script.worker.processes.manager import ProcessManager
 from distroml.runtime.script.worker.processes.program import Program
@@ -28,22 +29,22 @@ POLL_S: Final = 0.2
 _BARRIER: Final = "warm"
 
 
-def why_restart(offers: Sequence[Offer]) -> str:
-    """Return why all ranks must restart, or an empty string if each has a process that can load the snapshot."""
+def why_restart(offers: Sequence[Offer]) -> Obstacle | None:
+    """Return why all ranks must restart, or None if each has a process that can load the snapshot."""
     if any(offer.last_start.is_again for offer in offers):
-        return "the script has failed with the same error again"
-    if objection := next(filter(None, (offer.objection for offer in offers)), ""):
+        return NotWarm.SAME_ERROR()
+    if objection := next(filter(None, (offer.objection for offer in offers)), None):
         return objection
     cold = [rank for rank, offer in enumerate(offers) if not offer.is_warm]
-    return f"rank {cold[0]} has no warm process" if cold else ""
+    return NotWarm.COLD_RANK(rank=cold[0]) if cold else None
 
 
-def objection_of(program: Program) -> str:
-    """Return why a restart might continue from a later step than this script's snapshot, or an empty string."""
+def objection_of(program: Program) -> Obstacle | None:
+    """Return why a restart might continue from a later step than this script's snapshot, or None."""
     if program.snapshot_interval is not None and program.risk is not None:
-        return "the snapshot may be older than the script's own save"
+        return NotWarm.SNAPSHOT_MAY_BE_OLDER()
     is_save_newer = program.prefers_save and program.has_saved_since_snapshot
-    return "the script's own save is newer than the snapshot" if is_save_newer else ""
+    return NotWarm.SAVE_IS_NEWER() if is_save_newer else None
 
 
 class WarmRecovery:
@@ -56,7 +57,8 @@ class WarmRecovery:
         self._was_under_way = False
         self._held: Program | None = None
         self._armed: Program | None = None
-        self._objection = self._given_up = ""
+        self._objection: Obstacle | None = None
+        self._given_up: Obstacle | None = None
         self._step_s = 0.0
 
     @property
@@ -95,7 +97,7 @@ class WarmRecovery:
             program.order(line.HOLD)
         return True
 
-    def offer(self, join: Join) -> tuple[bool, str]:
+    def offer(self, join: Join) -> tuple[bool, Obstacle | None]:
         """Return whether this rank has a process that could continue, and any reason for all ranks to restart."""
         self._was_under_way, self.is_under_way = self.is_under_way, False
         return self._can_stay(join) or self._has_warm_standby(
@@ -115,45 +117,49 @@ class WarmRecovery:
             check: raises if the generation is over.
             kill: kills the script.
         """
-        if given_up := max([join.given_up, *(offer.last_start.given_up for offer in offers)]):
-            self._bar(given_up)
-        reason = given_up or why_restart(offers)
-        if not reason:
+        if earlier := given_up(join, offers):
+            self._bar(earlier)
+        obstacle = earlier or why_restart(offers)
+        if not obstacle:
             if self.holds_script and not (self._can_stay(join) and self._await_boundary(check)):
                 kill()
             is_ready = self.holds_script or self._has_warm_standby(join)
             if cold := self._meet(0 if is_ready else join.rank + 1, check):
-                reason = f"rank {cold - 1} could not stay, and has no warm process"
-        self.is_under_way = not reason
-        if reason and self.holds_script:
+                obstacle = NotWarm.RANK_CANNOT_STAY(rank=cold - 1)
+        self.is_under_way = not obstacle
+        if obstacle and self.holds_script:
             kill()
-        if reason and join.rank == 0 and (self._given_up or any(offer.is_warm for offer in offers)):
-            say(f"distroml: all ranks restart, since {reason}")
+        if (
+            obstacle
+            and join.rank == 0
+            and (self._given_up or any(offer.is_warm for offer in offers))
+        ):
+            say(f"distroml: all ranks restart, since {obstacle}")
         return self.is_under_way
 
     def begin(self) -> None:
         """Note that the generation's script runs."""
-        self._held, self._objection = None, ""
+        self._held, self._objection = None, None
 
-    def give_up_if_failed(self, program: Program, exit_code: int, error: str) -> str:
+    def give_up_if_failed(self, program: Program, exit_code: int, error: str) -> Obstacle | None:
         """Make all ranks restart if a warm script has failed before its first checked step, and return the reason.
 
         The restart shows whether the error is the script's own. A kill and its echoes say nothing about the process.
         """
-        reason = program.refusal
+        obstacle = program.refusal
         is_own = fatal_signal(exit_code) in CRASHES or (
             error and not is_peer_connection_error(error)
         )
-        if is_own and not reason:
-            reason = f"a process that had not restarted failed in its first step: {error or 'it crashed'}"
-        if not reason:
-            return ""
-        self._manager.last_start = replace(self._manager.last_start, given_up=reason)
-        return reason
+        if is_own and not obstacle:
+            obstacle = NotWarm.FIRST_STEP_FAILED(error=error or "it crashed")
+        if not obstacle:
+            return None
+        self._manager.last_start = replace(self._manager.last_start, given_up=obstacle)
+        return obstacle
 
-    def _bar(self, reason: str) -> None:
+    def _bar(self, obstacle: Obstacle) -> None:
         if self._was_under_way:
-            self._given_up = f"an earlier recovery without a restart has failed ({reason})"
+            self._given_up = NotWarm.EARLIER_FAILURE(cause=obstacle)
             self._manager.standby.rehearsal.bar(self._given_up)
 
     def _can_stay(self, join: Join) -> bool:
@@ -186,8 +192,8 @@ class WarmRecovery:
                 return True
             if exit_code is not None or time.monotonic() >= ends_s:
                 late = "it has failed" if exit_code is not None else "it takes too long"
-                why = program.refusal or f"{late} in the step that it discards"
-                say(f"distroml: this rank's process cannot stay, since {why}")
+                obstacle = program.refusal or NotWarm.NOT_DISCARDED(problem=late)
+                say(f"distroml: this rank's process cannot stay, since {obstacle}")
                 return False
             check()
             self._alarm.wait(POLL_S, [program.pipe.descriptor])

@@ -2,6 +2,7 @@
 
 import pytest
 
+from distroml.model.layout.obstacles import Obstacle
 from distroml.model.layout.script_facts import StoredSave
 from distroml.runtime.script.worker.progress import pipe
 from distroml.runtime.script.worker.progress.tracker import ScriptProgress
@@ -39,5 +40,7 @@ def test_a_file_is_of_the_step_in_which_it_was_saved(path, modified_ns, expected
 def test_steps_are_counted_on_from_where_a_loop_fell_back():
     progress = ScriptProgress()
     progress.follow(7, 1.0)
-    progress.apply_messages([pipe.FallsBack("why", 9), pipe.Stepped(2.0), pipe.Saved(555)], 2.0)
+    progress.apply_messages(
+        [pipe.FallsBack(Obstacle("why"), 9), pipe.Stepped(2.0), pipe.Saved(555)], 2.0
+    )
     assert progress.saves == {555: 10}

@@ -13,7 +13,8 @@ def read(checksum, *, changed=0, at=10, is_fresh=False, name="recipe.py"):
 
 def outcome(first, second, *, may_restart=True):
     conflicts = [*filter(None, [versions.conflict_between(first, second)])]
-    return versions.verdict(conflicts, may_restart=may_restart)
+    obstacle, warning = versions.verdict(conflicts, may_restart=may_restart)
+    return str(obstacle or ""), warning
 
 
 def test_an_edit_restarts_all_ranks_whichever_reports_first():

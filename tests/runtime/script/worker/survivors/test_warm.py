@@ -4,6 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from distroml.model.layout.obstacles import Obstacle
 from distroml.runtime.script.worker.processes.addresses import LastStart, Offer
 from distroml.runtime.script.worker.progress.tracker import Saves
 from distroml.runtime.script.worker.survivors.warm import objection_of, why_restart
@@ -19,12 +20,12 @@ def offer(last_start=None, **fields):
         (offer(), ""),
         (offer(LastStart(error="OSError", has_raised=True)), ""),
         (offer(is_warm=False), "rank 1 has no warm process"),
-        (offer(objection="its save is newer"), "its save is newer"),
+        (offer(objection=Obstacle("its save is newer")), "its save is newer"),
         (offer(LastStart(is_again=True)), "the script has failed with the same error again"),
     ],
 )
 def test_one_rank_can_make_all_restart(other, reason):
-    assert why_restart([offer(), other, offer()]) == reason
+    assert str(why_restart([offer(), other, offer()]) or "") == reason
 
 
 @pytest.mark.parametrize(

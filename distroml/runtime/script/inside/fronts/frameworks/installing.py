@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 
+from distroml.model.layout.obstacles import Unsupported
 from distroml.runtime.script.inside import controller
 from distroml.runtime.script.inside.fronts.frameworks import FRAMEWORKS, Framework
 from distroml.runtime.script.inside.injected.hooks.imports import Imports
@@ -23,4 +24,6 @@ def _support(framework: Framework, module: object) -> None:
     try:
         framework.install()
     except Exception as error:  # another version may fail in any way
-        controller.fall_back(f"the support for {framework.module} cannot be loaded ({error!r})")
+        controller.fall_back(
+            Unsupported.FRONT_NOT_LOADED(module=framework.module, error=repr(error))
+        )

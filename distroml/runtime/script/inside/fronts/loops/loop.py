@@ -6,6 +6,7 @@ import dataclasses
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
+from distroml.model.layout.obstacles import NoSnapshot, Obstacle
 from distroml.runtime.script.inside.fronts.loops.data.cursor import Cursor, Place
 from distroml.runtime.script.inside.fronts.loops.options import Options
 from distroml.runtime.script.inside.fronts.loops.sites import Site
@@ -59,8 +60,8 @@ class Arrival(NamedTuple):
 class LoopProfile:
     """What the script has shown about one site."""
 
-    obstacle: str = ""
-    """Why a restart could not resume there, as "reason; advice"."""
+    obstacle: Obstacle | None = None
+    """Why a restart could not resume there."""
     trains: bool = False
     stepped: set[Path] = dataclasses.field(default_factory=set)
     """The variables that the loop's body changes. Wrappers may read them, such as the meters that they print."""
@@ -81,8 +82,8 @@ class Loop:
     site: Site | None = None
     """Where the script last asked for an item."""
     outer: list[Loop] = dataclasses.field(default_factory=list)
-    obstacle: str = ""
-    """Why a restart could not come to that site again, as "reason; advice"."""
+    obstacle: Obstacle | None = None
+    """Why a restart could not come to that site again."""
     weights: bytes = b""
     """A digest of the weights with which it began, if it is inside a loop over epochs that is not marked."""
     round_began_after: int = 0
@@ -119,15 +120,15 @@ class Loop:
         return isinstance(self.cursor.iterable, Iterator) and not self.cursor.trackers
 
 
-def why_not_reached(site: Site, first: Arrival, *, is_nested: bool) -> str:
-    """Return why a restart would not come to ``site`` as it is now, as "reason; advice", or else an empty string.
+def why_not_reached(site: Site, first: Arrival, *, is_nested: bool) -> Obstacle | None:
+    """Return why a restart would not come to ``site`` as it is now, or else None.
 
     A restart runs the script from its top, or from the top of a round of a marked loop, and resumes when it first arrives.
     """
     for now, then in zip(site.rounds, first.site.rounds, strict=False):
         if now != then:
-            return f"it is past the first round of its loop at {now.place}; wrap that loop's iterable in distroml.epochs"
+            return NoSnapshot.UNMARKED_OUTER_LOOP(place=now.place)
     # Marked loops on the way are cut short. A call of ``next`` may follow the update of its step.
     if first.updates > 1 and not (is_nested and site.statement):
-        return f"it has begun a second loop of training at {site.place}; put both into one distroml.epochs"
-    return ""
+        return NoSnapshot.SECOND_MARKED_LOOP(place=site.place)
+    return None

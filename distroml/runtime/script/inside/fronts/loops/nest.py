@@ -22,6 +22,7 @@ from torch.distributed.algorithms.join import Join
 
 from distroml.errors import DistroMLError
 from distroml.model.jobs.evidence.sentences import GIVES_WAY
+from distroml.model.layout.obstacles import NoSnapshot, NotResumed, Obstacle
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.script.inside import controller, log
 from distroml.runtime.script.inside.fronts.loops import sites, starting
@@ -39,8 +40,6 @@ from distroml.runtime.script.inside.fronts.loops.loop import (
 from distroml.runtime.script.inside.fronts.loops.options import Options
 from distroml.runtime.script.inside.fronts.loops.resuming import dry
 from distroml.runtime.script.inside.fronts.loops.resuming.fast_forward import (
-    ANOTHER_ROUND,
-    OUTDATED,
     FastForward,
 )
 from distroml.runtime.script.inside.fronts.loops.rounds import signs_of
@@ -96,8 +95,8 @@ class Nest:
         """The number of completed steps, and the number of updates when the last one was counted."""
         self._has_trained = self._names_objects_inside = False
         self._is_asked = self._owes_summary = False
-        self._obstacle = ""
-        """Why no loop can take snapshots, as "reason; advice"."""
+        self._obstacle: Obstacle | None = None
+        """Why no loop can take snapshots."""
         self._fast_forward: FastForward | None = None
 
     @property
@@ -182,19 +181,13 @@ class Nest:
     def _first_profile(self, loop: Loop, site: Site) -> LoopProfile:
         profile = LoopProfile()
         if waiting := iterators_that_wait("", loop.iterator_id):
-            profile.obstacle = (
-                f"its loop at {site.place} passes through {min(waiting)}, which would begin again; "
-                f"put {min(waiting)} inside of distroml.batches"
-            )
+            profile.obstacle = NoSnapshot.WRAPPED_BATCHES(place=site.place, wrapper=min(waiting))
         if any(isinstance(holder, Join) for holder in gc.get_referrers(Join)):
             # A rank that has joined would never come to the next snapshot.
-            self._obstacle = "its ranks may make different numbers of steps, under Join; give them equally many batches"
+            self._obstacle = NoSnapshot.JOIN()
 
         def reached(_: object) -> None:
-            profile.obstacle = (
-                f"it takes a batch at {site.place} between a forward and a backward pass; "
-                "also wrap the loop itself, as in 'for _ in distroml.batches(itertools.count())'"
-            )
+            profile.obstacle = NoSnapshot.BATCH_WITHIN_STEP(place=site.place)
 
         if site.statement is None:
             for tensor in self._objects.computed_tensors():
@@ -252,7 +245,7 @@ class Nest:
                 return
         self._is_dormant, self._is_unprotected, self.updates.on_step = False, True, None
         if (
-            warm := controller.begin_loop("marked loops", loop.options.every, "", training)
+            warm := controller.begin_loop("marked loops", loop.options.every, None, training)
         ) is None:
             return
         self._warm, self._is_unprotected = warm, False
@@ -319,7 +312,7 @@ class Nest:
                 and not self.updates.count
                 and not loop.is_epochs
             ):
-                report("it has made no optimizer step; use distroml.steps, which counts by itself")
+                report(NoSnapshot.NO_OPTIMIZER_STEP())
             return
         profile.trains = True
         if loop.is_epochs:
@@ -334,7 +327,7 @@ class Nest:
         position = partial(self._position, loops)
         # A state directory should end up with the final weights.
         is_due = self._training.keeps_state and not loop.outer and loop.is_at_last_number
-        if obstacle := next(filter(None, map(self._obstacle_of, loops)), ""):
+        if obstacle := next(filter(None, map(self._obstacle_of, loops)), None):
             self._training.miss(self._step, obstacle)
         elif loop.is_epochs and self._names_objects_inside:
             self._training.count(self._step)  # a restart would not know them yet
@@ -376,7 +369,7 @@ class Nest:
             self._training.verifier.fetched(loop.cursor.name, loop.cursor.count, item)
         return item
 
-    def _obstacle_of(self, loop: Loop) -> str:
+    def _obstacle_of(self, loop: Loop) -> Obstacle | None:
         assert loop.site is not None
         began_after = loop.outer[-1].round_began_after if loop.outer else 0
         if (
@@ -384,10 +377,7 @@ class Nest:
             and loop.made_after > began_after
             and not (loop.outer and loop.site.statement)
         ):
-            return (
-                f"it makes a new iterator for its loop at {loop.site.place} in a loop that is not marked; "
-                "write that loop as 'for _ in distroml.epochs(...)'"
-            )
+            return NoSnapshot.NEW_ITERATOR(place=loop.site.place)
         return self._obstacle or loop.obstacle or self._profiles[loop.site.lines].obstacle
 
     def _position(self, loops: list[Loop]) -> Position:
@@ -450,7 +440,7 @@ class Nest:
         assert self._fast_forward is not None
         dry.rewind(loop, self._others([loop]))
         if not self._fast_forward.leads_to(loop):
-            self._drop("is from another loop")
+            self._drop(NotResumed.ANOTHER_LOOP(step=self._fast_forward.step))
         return None
 
     # --- in a restarted script ---
@@ -460,25 +450,25 @@ class Nest:
     ) -> tuple[Any] | None:
         """Steer a restarted script. Return the item that it gets instead of the loop's next one, if any."""
         if loop in fast_forward.entered:
-            self._raise("its epoch has ended without the loop of that step")
+            self._raise(NotResumed.LOOP_NOT_REACHED())
         if not fast_forward.leads_to(loop):
             if fast_forward.entered:
                 # After an earlier loop of the epoch, the script expects some results.
                 return (END,) if loop.cursor.count and site.statement else None
             if self.updates.count > 1:
-                self._drop("is from another loop")
+                self._drop(NotResumed.ANOTHER_LOOP(step=fast_forward.step))
             return None
-        if reason := fast_forward.align(loop, site):
+        if obstacle := fast_forward.align(loop, site):
             if fast_forward.entered:
-                self._raise(f"it {reason}")
-            self._drop(reason)
+                self._raise(obstacle)
+            self._drop(obstacle)
             return None
         profile.trains, profile.stepped = True, set(fast_forward.goal.stepped)
         if not fast_forward.is_at_last:
             try:
                 item = fast_forward.enter(loop, self._objects)
             except NotRepeatable as error:
-                self._raise(str(error))
+                self._raise(error.obstacle)
             loop.round_began_after, loop.is_resumed = self.updates.count, True
             self._objects.hooks.begin_epoch()
             return (item,)
@@ -489,17 +479,17 @@ class Nest:
         self._fast_forward, self._counted, self._has_trained = None, self.updates.count, True
         return None
 
-    def _drop(self, reason: str) -> None:
+    def _drop(self, obstacle: Obstacle) -> None:
         self._fast_forward = None
-        self._training.drop(reason, is_lost=reason not in (ANOTHER_ROUND, OUTDATED))
+        self._training.drop(obstacle)
         self._start_afresh()
 
-    def _raise(self, reason: str) -> NoReturn:
+    def _raise(self, obstacle: Obstacle) -> NoReturn:
         """Give up a snapshot for which epochs have been skipped already."""
         self._fast_forward = None
-        self._training.refuse_if_edited(reason)
-        self._training.give_up("")
-        raise DistroMLError(f"DistroML cannot resume from its snapshot: {reason}. {GIVES_WAY}")
+        self._training.refuse_if_edited(str(obstacle))
+        self._training.give_up(None)
+        raise DistroMLError(f"DistroML cannot resume from its snapshot: {obstacle}. {GIVES_WAY}")
 
 
 def _fast_forward_of(training: Training) -> FastForward | None:

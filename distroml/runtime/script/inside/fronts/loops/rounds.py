@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from torch import nn
 
+from distroml.model.layout.obstacles import NotResumed, Obstacle
 from distroml.runtime.script.inside.state.capture.digests import digests_of
 from distroml.runtime.script.inside.state.edits import edit
 from distroml.runtime.script.inside.state.edits.lines import Lines
@@ -26,7 +27,6 @@ from distroml.runtime.training.state.values.variables.search import (
 )
 
 MAX_VARIABLES = 5000
-ANOTHER_LOOP = "is from another loop"
 
 
 class Signs(NamedTuple):
@@ -47,17 +47,17 @@ class Entry(NamedTuple):
     """None unless it is inside another loop of the script's."""
 
 
-def why_another(saved: Entry, now: Entry, step: int) -> str:
-    """Return why the snapshot of ``step`` is not known to belong to the present loop, or else an empty string."""
-    another_round = "is from another round of a loop around distroml.steps"
+def why_another(saved: Entry, now: Entry, step: int) -> Obstacle | None:
+    """Return why the snapshot of ``step`` is not known to belong to the present loop, or else None."""
+    another_round = NotResumed.ANOTHER_ROUND_OF_STEPS(step=step)
     if now.rounds != saved.rounds:
         return another_round
     if now.numbers.stop == saved.numbers.stop and now.numbers.start > saved.numbers.start:
-        return ""  # the script has resumed from a save that this very loop made
+        return None  # the script has resumed from a save that this very loop made
     if not edit.is_same_site(saved.lines, now.lines):
-        return ANOTHER_LOOP
+        return NotResumed.ANOTHER_LOOP(step=step)
     if now.signs is None or saved.signs is None:
-        return ""
+        return None
     if now.numbers != saved.numbers:
         return another_round
     # Either may differ in the same round: weights that are not seeded, or a pid. After the loop's end, though, the next
@@ -66,7 +66,7 @@ def why_another(saved: Entry, now: Entry, step: int) -> str:
     if edit.current is not None:  # it may have changed both
         agreeing[1] |= step < saved.numbers.stop
     is_same = all(agreeing) if step == saved.numbers.stop else any(agreeing)
-    return "" if is_same else "may be from another round of a loop around distroml.steps"
+    return None if is_same else NotResumed.PERHAPS_ANOTHER_ROUND(step=step)
 
 
 def signs_of(modules: Mapping[str, nn.Module], updates: Iterable[int]) -> Signs:

@@ -13,12 +13,12 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from distroml.errors import DistroMLError
+from distroml.model.layout.obstacles import NoSnapshot, NotResumed, Obstacle, one_of
 from distroml.runtime.script.inside import controller, log, rehearsal
 from distroml.runtime.script.inside.fronts.loops import sites
 from distroml.runtime.script.inside.fronts.loops.data import first
 from distroml.runtime.script.inside.fronts.loops.options import Options
 from distroml.runtime.script.inside.fronts.loops.rounds import (
-    ANOTHER_LOOP,
     Entry,
     signs_of,
     why_another,
@@ -209,11 +209,14 @@ def _updates(objects: dict[str, Any]) -> set[int]:
 def _select_snapshot(training: Training, entry: Entry) -> None:
     training.recover(entry.numbers.start, entry.numbers.stop)
     if training.label is not None:
-        saved, reason = training.position(), ANOTHER_LOOP
-        if isinstance(saved, Entry):
-            reason = why_another(saved, entry, training.label.step)
-        if reason := training.agree(reason, max):
-            training.drop(reason, is_lost=reason == ANOTHER_LOOP)
+        saved, step = training.position(), training.label.step
+        own = (
+            why_another(saved, entry, step)
+            if isinstance(saved, Entry)
+            else NotResumed.ANOTHER_LOOP(step=step)
+        )
+        if obstacle := training.agree(own, one_of):
+            training.drop(obstacle)
 
 
 def _range_of(bounds: tuple[SupportsIndex, ...]) -> range:
@@ -250,10 +253,7 @@ def _begin(call: _Call, epochs: Epochs | None) -> tuple[WarmLoop, Entry] | tuple
     return loop, Entry(call.numbers, call.site.lines, call.site.values, signs)
 
 
-def _why_not_protected(epochs: Epochs | None) -> str:
+def _why_not_protected(epochs: Epochs | None) -> Obstacle | None:
     if waiting := iterators_that_wait(__package__):
-        return (
-            f"its steps pass through {min(waiting)}, which would begin again; "
-            "loop over distroml.steps itself, and pass a loader as batches="
-        )
-    return (epochs and why_not_trackable(epochs.loader)) or ""
+        return NoSnapshot.WRAPPED_STEPS(wrapper=min(waiting))
+    return why_not_trackable(epochs.loader) if epochs else None

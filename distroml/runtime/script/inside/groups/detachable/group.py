@@ -11,6 +11,7 @@ import torch
 import torch.distributed as c10d
 from torch.distributed import distributed_c10d
 
+from distroml.model.layout.obstacles import NotWarm, Obstacle
 from distroml.runtime.script.inside.groups.detachable import calls
 from distroml.runtime.script.inside.groups.detachable.calls import Call
 from distroml.runtime.script.inside.groups.wrapper import GroupWrapper, Names
@@ -28,7 +29,7 @@ class Switch(Protocol):
 
     def run(self, call: Call, start: Callable[[], Any]) -> Any: ...
     def needs_others(self, what: str) -> None: ...
-    def give_up(self, reason: str) -> None: ...
+    def give_up(self, obstacle: Obstacle) -> None: ...
     def shut_down(self, group: DetachableGroup) -> None: ...
 
 
@@ -71,7 +72,7 @@ class DetachableGroup(GroupWrapper):
         self._switch.shut_down(self)
 
     def abort(self) -> None:
-        self._switch.give_up("it aborts a process group")
+        self._switch.give_up(NotWarm.ABORTS_GROUP())
         if self.plain is not None:
             self.plain.abort()
 

@@ -11,6 +11,7 @@ from typing import Any, Final
 import torch
 import torch.distributed as c10d
 
+from distroml.model.layout.obstacles import NotWarm, Obstacle
 from distroml.runtime.script.inside import rehearsal
 from distroml.runtime.script.inside.groups import tables
 from distroml.runtime.script.inside.groups.detachable.calls import MESSAGES, Call
@@ -41,8 +42,8 @@ class Link:
         """What replay had journaled when it was left in the setup, until a loop offers its recording."""
         self.sends_weights = False
         """Whether torch is broadcasting a model's tensors, as DDP does at its start."""
-        self.obstacle = ""
-        """Why the groups cannot detach, as "reason; advice"."""
+        self.obstacle: Obstacle | None = None
+        """Why the groups cannot detach."""
         self.on_error: Callable[[Exception], bool] | None = None
         """Decides whether the step of a failed collective is discarded. Without it, errors reach the script."""
         self.on_call: Callable[[str, str], None] | None = None
@@ -151,19 +152,17 @@ class Link:
         try:
             is_right = self.recording.answer(call)
         except NotRecorded as error:
-            rehearsal.refuse(
-                f"its setup now calls {error} of torch.distributed, which it did not at the start, perhaps to load a save"
-            )
+            rehearsal.refuse(NotWarm.SETUP_DIFFERS(function=str(error)))
         if self.recording.is_setting_up and not is_right:
             self.taint.add(call.outputs)
 
     def needs_others(self, what: str) -> None:
         """Note that the script uses something that has no stand-in."""
-        self.give_up(f"it uses {what}, which needs the other ranks")
+        self.give_up(NotWarm.NEEDS_OTHER_RANKS(function=what))
 
-    def give_up(self, reason: str) -> None:
+    def give_up(self, obstacle: Obstacle) -> None:
         """Leave all further calls to torch, since the groups cannot detach."""
-        self.obstacle, self.opening = self.obstacle or reason, None
+        self.obstacle, self.opening = self.obstacle or obstacle, None
         if self.is_dry:
             rehearsal.refuse(self.obstacle)
 
@@ -172,12 +171,12 @@ class Link:
         if not torch.compiler.is_compiling() and self.recording.is_setting_up and not self.obstacle:
             self._unmarked_updates += 1
             if self._unmarked_updates > MAX_UNMARKED_UPDATES:
-                self.give_up("it has trained before its first marked loop")
+                self.give_up(NotWarm.TRAINS_BEFORE_LOOP())
                 self.recording = RecordedCalls()
 
     def leave_to_parent(self) -> None:
         """Stop recording, and waiting for the worker, in the child of a fork."""
-        self.obstacle, self.on_error, self.on_call = "it is not a rank", None, None
+        self.obstacle, self.on_error, self.on_call = NotWarm.FORKED(), None, None
 
     # --- for a recovery ---
 

@@ -8,6 +8,7 @@ from typing import Final
 
 from torch import Tensor
 
+from distroml.model.layout.obstacles import NotWarm, Obstacle
 from distroml.runtime.script.inside.groups.detachable.calls import Call, Signature
 from distroml.runtime.training import torch_compat
 
@@ -45,7 +46,7 @@ class RecordedCalls:
         self._used: dict[Signature, int] = {}
         self.is_setting_up = True
         self._loop_at: int | None = None
-        self.obstacle = ""
+        self.obstacle: Obstacle | None = None
         """Why the setup could not be replayed."""
 
     @property
@@ -81,12 +82,10 @@ class RecordedCalls:
         self._count += 1
         if self.is_setting_up:
             if self._count > MAX_CALLS:
-                self.obstacle = f"its setup makes more than {MAX_CALLS:,} collectives"
+                self.obstacle = NotWarm.MANY_COLLECTIVES(count=f"{MAX_CALLS:,}")
                 return None
             if self._size_bytes > 2 * MAX_SETUP_BYTES:
-                self.obstacle = (
-                    f"its setup exchanges more than {MAX_SETUP_BYTES >> 19} MiB of small results"
-                )
+                self.obstacle = NotWarm.MANY_RESULTS(mib=MAX_SETUP_BYTES >> 19)
                 return None
             self._setup.append(entry)
             fits = self._size_bytes + size_bytes <= MAX_SETUP_BYTES and not is_weights

@@ -15,15 +15,12 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 from torch.utils.weak import WeakIdKeyDictionary
 
+from distroml.model.layout.obstacles import NotWarm
 from distroml.runtime.script.inside import rehearsal
 from distroml.runtime.training import torch_compat
 from distroml.runtime.training.state.values import torch_calls
 from distroml.runtime.training.state.values.torch_calls import TO_PYTHON, tensors_among
 
-_SOURCE: Final = (
-    "values that come from another rank and are too large to record, such as initial weights"
-)
-_ADVICE: Final = "give all ranks the same seed while they build the model"
 _ESCAPES: Final = TO_PYTHON | {"__reduce_ex__", "__dlpack__", "__contains__"}
 
 
@@ -52,7 +49,7 @@ class Taint(TorchFunctionMode):
         self._is_entered = self._has_heard = False
         torch.empty(0)
         if not self._has_heard:  # the end of a mode that was entered earlier has removed this one
-            rehearsal.refuse(f"its setup cannot be checked for {_SOURCE}; {_ADVICE}")
+            rehearsal.refuse(NotWarm.SETUP_UNCHECKED())
         self.__exit__(None, None, None)
 
     def touches(self, tensors: Iterable[Tensor]) -> bool:
@@ -65,7 +62,7 @@ class Taint(TorchFunctionMode):
         if self._storages:
             gc.collect()
         if any(storage.nbytes() for storage in self._storages):
-            rehearsal.refuse(f"its setup keeps a tensor that derives from {_SOURCE}; {_ADVICE}")
+            rehearsal.refuse(NotWarm.KEPT_STAND_IN())
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -75,7 +72,7 @@ class Taint(TorchFunctionMode):
         if is_of_shape or not self.touches(tensors_among((args, kwargs))):
             return result
         if name in _ESCAPES:
-            rehearsal.refuse(f"its setup computes a number from {_SOURCE}; {_ADVICE}")
+            rehearsal.refuse(NotWarm.NUMBER_FROM_STAND_IN())
         self._mark([*torch_calls.written_by(name, args, kwargs), *tensors_among(result)])
         return result
 

@@ -10,30 +10,31 @@ import importlib
 import os
 
 from ..hooks import switches, table
-from ..line import DIRECTORY, FRONTS, IN_PLACE, LOG_CLAIMS
+from ..line import DIRECTORY, FRONTS, IN_PLACE, LOG_CLAIMS, obstacle
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from ..hooks.imports import Imports
+    from ..line import Named
     from ..workdir.boundaries import Boundaries
 
 
-def watch(imports: Imports, boundaries: Boundaries, falls_back: Callable[[str], None]) -> None:
+def watch(imports: Imports, boundaries: Boundaries, falls_back: Callable[[Named], None]) -> None:
     """Arrange to install recovery in place when torch is imported, if the job requests it.
 
-    If the installation fails, ``falls_back`` receives the reason and the script runs without it.
+    If the installation fails, ``falls_back`` receives the obstacle and the script runs without it.
     """
 
     def install(torch: object) -> None:
         try:
             importlib.import_module(os.environ[FRONTS]).install()
         except Exception as error:  # another Python or torch may fail in any way
-            falls_back(_reason(error, getattr(torch, "__version__", "?")))
+            falls_back(_obstacle_of(error, getattr(torch, "__version__", "?")))
 
     if os.environ.get(IN_PLACE) == "1" and not table.IN_PLACE.is_on:
-        falls_back(f"{switches.VARIABLE} turns its hooks off")
+        falls_back(obstacle("hooks-off", variable=switches.VARIABLE))
     elif os.environ.get(IN_PLACE) == "1":
         imports.after("torch", install)
         _record_open_files(imports, boundaries, os.environ[DIRECTORY])
@@ -49,10 +50,8 @@ def _record_open_files(imports: Imports, boundaries: Boundaries, directory: str)
     imports.after("gzip", opened.watch_gzip)
 
 
-def _reason(error: Exception, torch_version: str) -> str:
+def _obstacle_of(error: Exception, torch_version: str) -> Named:
     missing = error.name if isinstance(error, ModuleNotFoundError) else None
     if missing and f"{os.environ[FRONTS]}.".startswith(f"{missing}."):
-        return (
-            "its Python lacks the node's distroml; name that Python, 3.11 or later, with --python"
-        )
-    return f"recovery in place cannot be loaded beside its torch {torch_version} ({type(error).__name__}: {error})"
+        return obstacle("python-lacks-distroml")
+    return obstacle("unfit-torch", version=torch_version, error=f"{type(error).__name__}: {error}")

@@ -19,6 +19,7 @@ from torch import Tensor
 from torch.futures import Future
 
 from distroml.errors import DistroMLError
+from distroml.model.layout.obstacles import GivenUp
 from distroml.runtime.script.inside.groups.detachable.link import link
 from distroml.runtime.script.inside.restore.replay.collectives.device_sum import MAX_BATCH_BYTES
 from distroml.runtime.script.inside.restore.replay.collectives.journal import (
@@ -284,9 +285,7 @@ class Channel:
             if is_barrier:
                 break
         if not is_barrier:
-            self._member.restart(
-                f"the new process makes {operation.signature} before its first step, which the lost one did not"
-            )
+            self._member.restart(GivenUp.EXTRA_COLLECTIVE(collective=operation.signature))
         return None
 
     def _replayed_entry(self, call: _Call) -> Entry | None:
@@ -323,8 +322,8 @@ class Channel:
                 memory = journal.host_memory(operation.sent.nbytes)
             try:
                 with member.within(self._timeout_of(operation), operation.kind.value):
-                    entries, reason = self._transport_of(group).exchange(
-                        [queued.operation for queued in batch], self._loop.reason, memory, keep
+                    entries, obstacle = self._transport_of(group).exchange(
+                        [queued.operation for queued in batch], self._loop.obstacle, memory, keep
                     )
             except CollectiveBroken:
                 continue
@@ -338,9 +337,9 @@ class Channel:
                     torch.accelerator.current_stream().synchronize()
                 if entries and self.name == WORLD:
                     member.all_reached(self._loop.step)
-            if reason:
+            if obstacle:
                 self.has_fallen_back = True
-                self._loop.fall_back(reason)
+                self._loop.fall_back(obstacle)
                 if self.name == WORLD and not member.has_recovered:  # torch's own group takes over
                     self._transport_of(group).release_devices()
             return entries

@@ -12,6 +12,7 @@ import torch
 from torch.nn.parallel import DistributedDataParallel
 
 from distroml.common.host.memory import own_memory
+from distroml.model.layout.obstacles import GivenUp, NoReplay, Obstacle
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.script.inside import log
 from distroml.runtime.script.inside.restore.replay.collectives.headers import Comparison, compared
@@ -43,9 +44,6 @@ One is not enough, because a survivor may already have passed the first.
 """
 KEPT_EXCHANGES = 4
 """The number of gradient exchanges in two steps that the journal holds on top of ``MAX_KEPT_BYTES``."""
-RANKS_DIFFER = "its ranks have different weights or optimizer states"
-REPLAY_DIFFERS = "The script has state that was not carried, or does not compute the same twice"
-"""Parts of the reasons for a restart after a comparison has failed."""
 
 
 class ResumePoint(NamedTuple):
@@ -73,10 +71,10 @@ class Loop:
         self.is_joining = member.is_behind
         """Whether this process replaces a lost rank and has not yet reached its resume point."""
         self.is_steered = self.sends_first_weights = False
-        self.reason = ""
-        """The reason why recovery in place was disabled, or an empty string."""
-        self.on_fall_back: Callable[[str], None] = lambda reason: None
-        """A callback that gets the reason, in any thread."""
+        self.obstacle: Obstacle | None = None
+        """Why recovery in place was disabled, if it was."""
+        self.on_fall_back: Callable[[Obstacle], None] = lambda obstacle: None
+        """A callback that gets the obstacle, in any thread."""
         self.recorder = Recorder()
         self._snapshots: Snapshots | None = None
         self._late: list[str] = []
@@ -108,19 +106,19 @@ class Loop:
                 boundary > self.boundary for _, boundary in holdings.journal.sections
             )
 
-    def fall_back(self, reason: str) -> None:
+    def fall_back(self, obstacle: Obstacle) -> None:
         """Disable recovery in place, so that a failure restarts the script.
 
         A newcomer that has not caught up restarts all ranks instead.
         """
         if self.member.is_behind:
-            self.member.restart(reason)
-        if not self.reason:
+            self.member.restart(obstacle)
+        if not self.obstacle:
             snapshots, self._snapshots = self._snapshots, None
-            self.reason, self._notes = reason, []
-            log.fall_back(reason)
-            self.recorder.withdraw(reason, self.member.holdings.journal)
-            self.on_fall_back(reason)
+            self.obstacle, self._notes = obstacle, []
+            log.fall_back(obstacle)
+            self.recorder.withdraw(obstacle, self.member.holdings.journal)
+            self.on_fall_back(obstacle)
             log.count_steps(None)
             self.member.leave()
             if snapshots is not None:
@@ -132,10 +130,8 @@ class Loop:
         No collective may be in progress.
         """
         if self._snapshots is not None and (state is not self._snapshots.state or self.has_ended):
-            self.fall_back(
-                "it has a second training loop, to which a new process could not be steered"
-            )
-        if self.reason:
+            self.fall_back(NoReplay.SECOND_TRAINING())
+        if self.obstacle:
             return
         log.keep_saves()
         is_first = self._snapshots is None
@@ -149,7 +145,7 @@ class Loop:
                 self.boundary += 1
             self._take(snapshots, step, position, is_first=is_first)
         except Exception as error:  # the script's objects may raise anything
-            self.fall_back(f"its state at step {step} cannot be given to a new process: {error}")
+            self.fall_back(NoReplay.STATE_NOT_SENT(step=step, error=str(error)))
             return
         self.step = step
         self.member.stepped(step)
@@ -218,9 +214,7 @@ class Loop:
     def made_group(self) -> None:
         """Handle the creation of a process group, which disables recovery in place during training."""
         if self.boundary != OPENING and not self.has_ended:
-            self.fall_back(
-                "it makes a process group during training, which a new process would not have"
-            )
+            self.fall_back(NoReplay.LATE_GROUP())
 
     def check_thread(self) -> None:
         """Disable recovery in place if the calling thread is neither the training thread nor autograd's."""
@@ -231,9 +225,7 @@ class Loop:
             and threading.current_thread() is not self._thread
             and not in_backward
         ):
-            self.fall_back(
-                "it makes collectives in several threads, whose order a new process could not repeat"
-            )
+            self.fall_back(NoReplay.SEVERAL_THREADS())
 
     def check_repeated(
         self, operation: Operation, signature: str, lost: Input | None, rank: int
@@ -243,12 +235,12 @@ class Loop:
         ``rank`` is the rank within the collective's group.
         """
         if lost is None:
-            self.member.restart(
-                f"no rank still has what rank {self.member.group.rank} sent after step {self.step}"
-            )
+            self.member.restart(GivenUp.INPUT_LOST(rank=self.member.group.rank, step=self.step))
         if difference := _difference(operation, signature, lost, rank):
             self.member.restart(
-                f"after step {self.step} the new process of rank {self.member.group.rank} {difference}. {REPLAY_DIFFERS}"
+                GivenUp.REPLAY_DIFFERS(
+                    step=self.step, rank=self.member.group.rank, difference=difference
+                )
             )
 
     def check(self, entry: Entry) -> None:
@@ -256,7 +248,7 @@ class Loop:
 
         It must run before the script gets the collective's result.
         """
-        if (comparison := entry.comparison) is not None and not self.reason:
+        if (comparison := entry.comparison) is not None and not self.obstacle:
             self._compare(comparison)
             if self._snapshots is not None:
                 self._replicate(self._snapshots, comparison)
@@ -298,25 +290,20 @@ class Loop:
 
     def _compare(self, comparison: Comparison) -> None:
         if not comparison.are_together:
-            self.fall_back("its ranks do not begin and end their steps together")
+            self.fall_back(NoReplay.STEPS_APART())
         elif not comparison.are_equal:
-            reason = f"{RANKS_DIFFER} after step {self.step}"
+            obstacle = NoReplay.RANKS_DIFFER(step=self.step)
             if self.member.has_recovered:
-                self.member.restart(reason)
+                self.member.restart(obstacle)
             if not self.has_ended:  # after training, one rank may do to its model what it likes
-                self.fall_back(reason)
+                self.fall_back(obstacle)
 
     def _replicate(self, snapshots: Snapshots, comparison: Comparison) -> None:
         custody, boundary = self.member.holdings.custody, comparison.boundaries[0]
         if boundary is not None and (own := custody.logs_of(self.member.group.rank, boundary)):
             replicas = snapshots.replicas
             lost = replicas.receive(own, comparison.logs)
-            log.at_risk(
-                "replicas",
-                why_lost(lost) if lost else "",
-                f"keep them the same on all ranks, or below {replicas.step_room_bytes >> 20} MiB of changes in a step "
-                f"and {replicas.total_room_bytes >> 20} MiB in all",
-            )
+            log.at_risk("replicas", why_lost(lost, replicas) if lost else None)
 
     def _check_late_changes(self, late: set[str]) -> None:
         """Restart all ranks if this replacement process may have missed a change to a large variable.
@@ -324,9 +311,7 @@ class Loop:
         That is the case if another rank reports such a change as detected late, and this process has not made it.
         """
         if self._changed_here is not None and (missed := late - self._changed_here):
-            self.member.restart(
-                f"'{min(missed)}' is too large to be compared in each step, and had changed shortly before the failure"
-            )
+            self.member.restart(GivenUp.LATE_CHANGE(variable=min(missed)))
 
     def _scan(self, snapshots: Snapshots, *, is_thorough: bool) -> list[str]:
         self.note_changes(snapshots.scan(is_thorough=is_thorough))
@@ -339,10 +324,8 @@ class Loop:
         """Report whether a replacement process could verifiably replay the previous step."""
         if self.boundary - 1 not in holdings.snapshots:
             return
-        journal, reason = holdings.journal, ""
-        if journal.has_seen_gradients and journal.last_trained is None:
-            reason = "its last step exchanged no gradients, by which a new process could show that it computes the same"
-        log.at_risk("collectives", reason, "run a backward pass through DDP in each step")
+        is_idle = holdings.journal.has_seen_gradients and holdings.journal.last_trained is None
+        log.at_risk("collectives", NoReplay.NO_GRADIENTS() if is_idle else None)
 
     def _overflow(self, excess: str) -> None:
         """Shrink the journal, which is over the limit that ``excess`` describes, by dropping steps.
@@ -350,25 +333,21 @@ class Loop:
         Before the first step nothing can be dropped, so recovery in place is disabled instead.
         """
         if self.boundary == OPENING:
-            self.fall_back(f"it makes {excess} before its first step, which are too many to keep")
+            self.fall_back(NoReplay.LARGE_SETUP(excess=excess))
             return
         with self.member.steady() as holdings:
             self._drop_before(holdings, self.boundary)
             if holdings.journal.excess is None:  # the step before has made room
                 return
             self._drop_before(holdings, self.boundary + 1)
-            holdings.lack = f"there were {excess} since the step began, which are too many to keep"
-        log.at_risk(
-            "collectives",
-            f"it makes {excess} between two steps, which are too many to keep",
-            "gather less, such as metrics instead of logits",
-        )
+            holdings.lack = GivenUp.JOURNAL_DROPPED(excess=excess)
+        log.at_risk("collectives", NoReplay.LARGE_STEP(excess=excess))
 
     def _restore(self, snapshots: Snapshots, reached: ResumePoint) -> None:
         member = self.member
         member.receive_state(snapshots)
         if reached != (expected := self.resume_point):
-            member.restart(f"the new process has come to {reached}, not to {expected}")
+            member.restart(GivenUp.OTHER_STEP(reached=reached, expected=expected))
         with member.steady() as holdings:
             snapshot, note = (
                 holdings.snapshots[holdings.boundary],
@@ -376,7 +355,7 @@ class Loop:
             )
             tensors = holdings.tensors(snapshot.boundary)
         if note is None:
-            member.restart(f"no rank still has the state of rank {member.group.rank}")
+            member.restart(GivenUp.STATE_LOST(rank=member.group.rank))
         assert tensors is not None
         snapshots.restore(snapshot, tensors, note)
         self.boundary, self.is_joining = snapshot.boundary, False

@@ -22,6 +22,7 @@ import msgspec
 
 from distroml.common.decoders import decode_msgpack
 from distroml.errors import DistroMLError
+from distroml.model.layout.obstacles import GivenUp, Obstacle
 from distroml.model.reports import Marks, WorkerPhase
 from distroml.runtime.control.host_clock import host_time
 from distroml.runtime.control.messages import Progress
@@ -48,7 +49,6 @@ from distroml.runtime.script.inside.restore.replay.collectives.transport import 
 from distroml.runtime.script.inside.restore.replay.recovery.holdings import WORLD, Holdings, Part
 from distroml.runtime.script.inside.restore.replay.recovery.plan import (
     RankSummary,
-    Restart,
     Resume,
     plan,
 )
@@ -99,8 +99,8 @@ class Member:
         """
         self.all_keep_state = False
         """Whether each rank of the last rendezvous has a writer for its state."""
-        self._obstacle = ""
-        """The reason why a failure would currently force a restart, or an empty string."""
+        self._obstacle: Obstacle | None = None
+        """Why a failure would currently force a restart."""
         self._changed = threading.Condition()
         self._is_new = True
         self._is_meeting = self._is_open = self._has_left = False
@@ -152,7 +152,7 @@ class Member:
             yield self.holdings
 
     @contextmanager
-    def unrecoverable(self, reason: str) -> Iterator[None]:
+    def unrecoverable(self, obstacle: Obstacle) -> Iterator[None]:
         """Make a failure within the block restart all ranks. After a recovery, this has no effect."""
         if self.has_recovered:
             yield
@@ -160,7 +160,7 @@ class Member:
         with self.steady():
             before = self._obstacle
             if not self.has_recovered:
-                self._obstacle = reason
+                self._obstacle = obstacle
         try:
             yield
         finally:
@@ -178,7 +178,7 @@ class Member:
         with self.steady():
             is_outdated = self._rehearsed is not None and self._rehearsed != self._opening()
         if is_outdated:
-            self.restart("it has rehearsed another setup than the other ranks have made")
+            self.restart(GivenUp.OTHER_SETUP())
 
     def _opening(self) -> list[tuple[str, int | None]]:
         """Return the signatures of the default group's collectives before the first step, with their results' checksums."""
@@ -227,7 +227,7 @@ class Member:
             elif self._is_open and was_host_silent(began_s):
                 self.group.abort(reason)
             else:
-                self._restart(reason)
+                self._restart(GivenUp.TIMED_OUT(error=reason))
 
         return self._watchdog.limit(timeout_s, expire)
 
@@ -261,21 +261,21 @@ class Member:
             self._changed.notify_all()
         self._worker.finish()
 
-    def restart(self, reason: str) -> NoReturn:
+    def restart(self, obstacle: Obstacle) -> NoReturn:
         """Restart all ranks, regardless of what the other threads of this process are doing.
 
         A process that has rehearsed only ends itself until it has caught up, since one that has not may still succeed.
         """
         if self.is_behind and self._rehearsed is not None:
             _flush_output()
-            rehearsal.refuse(reason)
+            rehearsal.refuse(obstacle)
         if self.is_behind and self._changed.acquire(timeout=ORDER_TIMEOUT_S):
             # The recovery thread notifies the survivors if it can. Otherwise their workers do.
-            self._obstacle = reason
+            self._obstacle = obstacle
             self._changed.notify_all()
             self._changed.release()
             time.sleep(ORDER_TIMEOUT_S)
-        self._restart(reason)
+        self._restart(obstacle)
 
     def _await(self, condition: Callable[[], object]) -> None:
         """Wait for the recovery thread to make ``condition`` true. The caller must hold the lock.
@@ -287,10 +287,7 @@ class Member:
             if (awaited := awaited_by(self._thread.ident)) != module:
                 module, since_s = awaited, time.monotonic()
             elif module and time.monotonic() - since_s >= IMPORT_LOCK_LIMIT_S:
-                self._restart(
-                    f"the recovery needs the module {module}, which the script is still importing; "
-                    "train in a function that is called after the import"
-                )
+                self._restart(GivenUp.STILL_IMPORTING(module=module))
 
     # --- the recovery thread -----------------------------------------------------------------------------------
 
@@ -305,7 +302,7 @@ class Member:
         except BaseException as error:
             if not isinstance(error, DistroMLError):
                 say(traceback.format_exc())
-            self._restart(f"the recovery has failed ({error})")
+            self._restart(GivenUp.RECOVERY_FAILED(error=str(error)))
 
     def _await_failure(self) -> bool:
         """Wait until a rendezvous is needed and return True, or return False once this rank has left."""
@@ -324,7 +321,7 @@ class Member:
         old.close()
         with nullcontext() if self._is_new else plain_groups.aborting():
             if (group := self._worker.next_group(waiting)) is None:
-                self._restart("a rank's number or the world size has changed")
+                self._restart(GivenUp.RANKS_CHANGED())
         self._marks = Marks(left_at=left_at)
         # A rank may wait for hours at its exit. The script's timeouts are applied by ``within``.
         group.patience_s, group.on_abort = SLOWEST_TIMEOUT_S, self._wake
@@ -345,12 +342,12 @@ class Member:
         rows = [decode_msgpack(message, type=tuple[RankSummary, int]) for message in messages]
         if len({standing.format for standing, _ in rows}) > 1:
             # Ranks of an older version do not detect this; their workers notify them.
-            self._restart("its processes run different versions of DistroML")
+            self._restart(GivenUp.MIXED_VERSIONS())
         decision = plan([standing for standing, _ in rows])
-        if isinstance(decision, Restart):
-            self._restart_together(transport, decision.reason)
+        if isinstance(decision, Obstacle):
+            self._restart_together(transport, decision)
         if decision is None and self.is_behind:  # its script has skipped torch's own rendezvous
-            self._restart("all survivors were lost before a new process had their state")
+            self._restart(GivenUp.SURVIVORS_LOST())
         self.all_keep_state = all(standing.keeps_state for standing, _ in rows)
         source = "scratch"
         if isinstance(decision, Resume):
@@ -374,8 +371,8 @@ class Member:
         with self._changed:
             self._is_new = self._is_meeting = False
             self._await_script(lambda: not self.is_behind)
-        if decision is not None and (obstacle := max(transport.gather(self._obstacle.encode()))):
-            self._restart_together(transport, obstacle.decode())
+        if decision is not None:
+            self._restart_at_obstacle(transport)
         if self._marks.restored_at is None:
             self.restored(self.step)
         with self._changed:
@@ -393,8 +390,7 @@ class Member:
                 with self._changed:
                     self._is_meeting = False
                     self._await_script(partial(self._wanted.__contains__, part))
-            if obstacle := max(transport.gather(self._obstacle.encode())):
-                self._restart_together(transport, obstacle.decode())
+            self._restart_at_obstacle(transport)
             self.holdings.hand_over(self.group, decision, part, transport.gather, self._count)
             self._has_opening = True
 
@@ -404,25 +400,29 @@ class Member:
         if not self._changed.wait_for(
             lambda: condition() or self._obstacle or self.group.broken, CATCH_UP_LIMIT_S
         ):
-            self._obstacle = (
-                f"the new process has not caught up within {CATCH_UP_LIMIT_S / 60:.0f} minutes"
-            )
+            self._obstacle = GivenUp.TOO_SLOW(minutes=round(CATCH_UP_LIMIT_S / 60))
 
-    def _restart_together(self, transport: Transport, reason: str) -> NoReturn:
+    def _restart_at_obstacle(self, transport: Transport) -> None:
+        """Restart all ranks if any of them has an obstacle."""
+        own = msgspec.msgpack.encode(obstacle) if (obstacle := self._obstacle) else b""
+        if found := max(transport.gather(own)):
+            self._restart_together(transport, decode_msgpack(found, type=Obstacle))
+
+    def _restart_together(self, transport: Transport, obstacle: Obstacle) -> NoReturn:
         with suppress(CollectiveBroken):
             transport.gather(b"")  # an uninformed rank would wait for another attempt
-        self._restart(reason)
+        self._restart(obstacle)
 
-    def _restart(self, reason: str) -> NoReturn:
+    def _restart(self, obstacle: Obstacle) -> NoReturn:
         if self._restarting.acquire(blocking=False):
             snapshot = "a snapshot or " * (self.all_keep_state and LAUNCHER in os.environ)
             say(
-                f"distroml: no recovery in place; all ranks restart from {snapshot}the script's own save: {reason}"
+                f"distroml: no recovery in place; all ranks restart from {snapshot}the script's own save: {obstacle}"
             )
             _flush_output()
-            self._worker.restart(reason)
+            self._worker.restart(obstacle)
         time.sleep(ORDER_TIMEOUT_S)
-        end_process(reason)
+        end_process(str(obstacle))
 
     def _wake(self, reason: str) -> None:
         with self._changed:

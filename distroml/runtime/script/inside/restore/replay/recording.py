@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 
+from distroml.model.layout.obstacles import NotWarm, Obstacle
 from distroml.runtime.script.inside import rehearsal
 from distroml.runtime.script.inside.groups.detachable.link import link
 from distroml.runtime.script.inside.groups.recorded import Recording
@@ -44,12 +45,12 @@ class Recorder:
             sizes = _state_sizes(boundary, snapshots)
             Recording(journal.opening(), inputs=inputs, state_sizes=sizes).offer()
 
-    def withdraw(self, reason: str, journal: Journal) -> None:
+    def withdraw(self, obstacle: Obstacle, journal: Journal) -> None:
         """Note that replay ends. If the script is still setting itself up, a marked loop may need its journal."""
         if self.is_offered:
-            rehearsal.decline(reason)
+            rehearsal.withdraw(obstacle)
         if self._boundaries:
-            link.give_up("a framework has trained before its first marked loop")
+            link.give_up(NotWarm.FRAMEWORK_BEFORE_LOOP())
         elif link.has_seen_groups and not link.obstacle:
             link.opening = journal.opening()
 

@@ -16,6 +16,7 @@ from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 
 from distroml.errors import DistroMLError
+from distroml.model.layout.obstacles import GivenUp, NoReplay, Obstacle, Obstructed
 from distroml.runtime.control.relay_wire import ADDRESS_VARIABLE
 from distroml.runtime.script.inside import log, rehearsal
 from distroml.runtime.script.inside.groups.detachable.link import link
@@ -57,21 +58,22 @@ class Session:
         self._recording: Recording | None = None
         """The recording of a rehearsal, until its end."""
         self._has_begun = False
-        self._reason, self._pid = "", 0
+        self._obstacle: Obstacle | None = None
+        self._pid = 0
         self._channels: dict[str, Channel] = {}
         self._groups_made: Counter[tuple[int, ...]] = Counter()
         self._updates = 0
         """The number of optimizer steps since the last step boundary."""
 
     @property
-    def reason(self) -> str:
-        """The reason why recovery in place was disabled, or an empty string."""
-        return self._reason if self.loop is None else self.loop.reason
+    def obstacle(self) -> Obstacle | None:
+        """Why recovery in place was disabled, if it was."""
+        return self._obstacle if self.loop is None else self.loop.obstacle
 
     @property
     def active_loop(self) -> Loop | None:
         """The step tracker, or None if recovery in place is inactive or this is a forked child without its threads."""
-        return self.loop if not self.reason and os.getpid() == self._pid else None
+        return self.loop if not self.obstacle and os.getpid() == self._pid else None
 
     @property
     def is_active(self) -> bool:
@@ -129,9 +131,7 @@ class Session:
         try:
             member.connect(address, timeout_s)
         except DistroMLError:
-            self.fall_back(
-                "it cannot reach its worker, as from a container with a network of its own"
-            )
+            self.fall_back(NoReplay.WORKER_UNREACHABLE())
             return False
         self.logs = Logs.of_this_process(member.group.rank)
         return True
@@ -144,24 +144,24 @@ class Session:
             self._recording = None
             self._meet_through(loop.member, os.environ.get(ADDRESS_VARIABLE, ""), None)
 
-    def fall_back(self, reason: str) -> None:
+    def fall_back(self, obstacle: Obstacle) -> None:
         if (loop := self.active_loop) is not None and link.is_dry:
             # It rehearses a marked loop, and its rank has left replay here too.
-            loop.reason, loop.is_joining, self._recording = reason, False, None
+            loop.obstacle, loop.is_joining, self._recording = obstacle, False, None
             loop.member.is_behind = loop.member.has_recovered = False
             loop.member.holdings.close()
             self._leave_channels()
         elif loop is not None:
-            loop.fall_back(reason)
-        elif not self.reason and self.loop is None:
-            self._reason = reason
-            log.fall_back(reason)
+            loop.fall_back(obstacle)
+        elif not self.obstacle and self.loop is None:
+            self._obstacle = obstacle
+            log.fall_back(obstacle)
 
-    def leave(self, reason: str) -> None:
+    def leave(self, obstacle: Obstacle) -> None:
         """End replay on all ranks at once. Unless a recovery has broken torch's groups, the ``link`` takes over."""
         for channel in list(self._channels.values()):
             channel.drain()
-        self.fall_back(reason)
+        self.fall_back(obstacle)
         if not self.has_recovered:
             self._leave_channels()
 
@@ -170,10 +170,10 @@ class Session:
         for channel in list(self._channels.values()):
             channel.leave()
 
-    def restart(self, reason: str) -> NoReturn:
+    def restart(self, obstacle: Obstacle) -> NoReturn:
         if self.member is None:
-            raise DistroMLError(reason)
-        self.member.restart(reason)
+            raise Obstructed(obstacle)
+        self.member.restart(obstacle)
 
     def resume_point(self) -> ResumePoint | None:
         self._end_rehearsal()
@@ -191,12 +191,12 @@ class Session:
         if (loop := self.active_loop) is not None:
             loop.end()
 
-    def needs_plain(self, reason: str) -> None:
+    def needs_plain(self, obstacle: Obstacle) -> None:
         """Fall back to torch's own process groups, or restart all ranks if a recovery has broken those."""
         assert self.member is not None
-        self.fall_back(reason)
+        self.fall_back(obstacle)
         if self.member.has_recovered:
-            self.member.restart(reason)
+            self.member.restart(obstacle)
 
     @contextmanager
     def making_groups(self) -> Iterator[bool]:
@@ -205,7 +205,7 @@ class Session:
         After a recovery it cannot: a newcomer could not rendezvous with survivors that have passed this point.
         """
         assert self.member is not None
-        with self.member.unrecoverable("a rank was lost while the ranks made a process group"):
+        with self.member.unrecoverable(GivenUp.LOST_IN_NEW_GROUP()):
             yield not self.member.has_recovered
 
     @contextmanager
@@ -245,7 +245,7 @@ class Session:
         self._end_rehearsal()
         loop = self.loop
         is_first, self._has_begun = not self._has_begun, True
-        if not loop.reason:
+        if not loop.obstacle:
             self.end_step()
             with self._keeping_logs(state, is_joining=loop.is_joining):
                 loop.pass_boundary(step, state, position)
@@ -276,7 +276,7 @@ class Session:
         self._updates += 1
         self.is_between_steps = True
         if loop.boundary == OPENING and (link.is_dry or not loop.is_joining):
-            self.fall_back("it trains outside of the loop of a supported framework")
+            self.fall_back(NoReplay.OUTSIDE_FRAMEWORK())
 
     def meet(self, kind: Kind) -> None:
         """Run an internal barrier with all ranks, unless they have disabled recovery in place."""
@@ -334,7 +334,7 @@ class Session:
         error = getattr(sys, "last_value", None)
         if loop.is_joining or (error is not None and self.is_behind):
             how = "ended" if error is None else f"failed ({error!r})"
-            loop.member.restart(f"the new process has {how} before it caught up")
+            loop.member.restart(GivenUp.NEWCOMER_ENDED(ended=how))
         if error is not None:
             return
         loop.exit()
@@ -342,7 +342,7 @@ class Session:
             self.meet(Kind.EXIT)  # compares the weights, so it precedes accepting a save
             log.keep_saves()
             self.meet(Kind.EXIT)
-            if not loop.reason:
+            if not loop.obstacle:
                 loop.member.stepped(loop.step + (self._updates > 0))
                 loop.member.finish()
                 world.leave_together()

@@ -13,6 +13,8 @@ from typing import Final, NamedTuple, TypeVar
 
 from msgspec import Struct
 
+from distroml.model.layout.obstacles import Obstacle
+
 COST_SHARE: Final = 0.015
 """The share of the run time that snapshots may take, unless the script sets their interval.
 
@@ -50,7 +52,7 @@ class RankInfo(Struct, frozen=True, kw_only=True):
     """Whether one failed with the error of the failure before, and at no later step."""
     has_save: bool = False
     """Whether the script is known to have made a save of its own."""
-    given_up: str = ""
+    given_up: Obstacle | None = None
     """Why a recovery in place was given up just before this generation, if one was."""
 
 

@@ -24,6 +24,7 @@ from distroml.common.host.capacity import capacity, meminfo
 from distroml.common.host.memory.claims import RESERVE_SHARE, revoke_all
 from distroml.common.host.usage import memory_in_use
 from distroml.errors import DistroMLError
+from distroml.model.layout.obstacles import NoSnapshot, Obstructed
 from distroml.runtime.script.inside.injected.line import DIRECTORY
 from distroml.runtime.script.inside.restore.rollback import placement, plans
 from distroml.runtime.script.inside.restore.rollback.arenas import keepers
@@ -47,14 +48,12 @@ from distroml.runtime.training import torch_compat
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 
 
-class TooLittleMemory(DistroMLError):
+class TooLittleMemory(Obstructed):
     """Some node has no room for its snapshots. All ranks raise it."""
 
     def __init__(self, needed_bytes: int, room_bytes: int) -> None:
-        super().__init__(
-            f"its snapshots need {needed_bytes / 2**30:.1f} GiB more on a node that has "
-            f"{max(0, room_bytes) / 2**30:.1f} GiB to spare"
-        )
+        needed, room = (f"{max(0, count) / 2**30:.1f}" for count in (needed_bytes, room_bytes))
+        super().__init__(NoSnapshot.NO_MEMORY(needed=needed, room=room))
 
 
 class NotFinite(DistroMLError):

@@ -17,6 +17,7 @@ import torch
 
 from distroml.errors import DistroMLError
 from distroml.model.jobs.evidence.sentences import GIVES_WAY, REFUSES, STARTS_AGAIN
+from distroml.model.layout.obstacles import NoSnapshot, NotResumed, Obstacle
 from distroml.model.reports import MISCONFIGURED_EXIT
 from distroml.runtime.checkpoint.kept.format import State as KeptState
 from distroml.runtime.control.worker_side.console import say
@@ -58,10 +59,6 @@ REFUSING_S: Final = 5.0
 """How long a rank that refuses by itself leaves it to rank 0, which mostly has the same reason, to say so and end the run."""
 T = TypeVar("T")
 _SOURCE: Final = "snapshots"
-_SECOND_LOOP: Final = (
-    "it has begun a second loop of training; use one loop for all steps, or instead of distroml.steps, wrap the loops "
-    "over epochs and batches in distroml.epochs and distroml.batches"
-)
 _begun: list[Training | None] = []
 """The trainings of this process. Their connections stay until it exits."""
 _has_put_back = False
@@ -70,13 +67,13 @@ _has_put_back = False
 
 def begin(
     every: int | None,
-    obstacle: str = "",
+    obstacle: Obstacle | None = None,
     make: Callable[[Path, RankInfo, int | None], Training] | None = None,
 ) -> Training | None:
     """Connect to the other ranks and return a ``Training``, or report why not and return None.
 
     Args:
-        obstacle: a reason against memory snapshots that the caller knows, in the format of ``report``.
+        obstacle: what the caller knows against memory snapshots.
         make: the constructor of a subclass.
 
     Raises:
@@ -87,11 +84,11 @@ def begin(
     for descriptor in files:
         os.close(descriptor)
     earlier = list(_begun)
-    if reason := _why_not_protected(rank_info, is_first=not earlier) or obstacle:
+    if obstacle := _why_not_protected(rank_info, is_first=not earlier) or obstacle:
         _begun.append(None)
         for training in filter(None, earlier):
-            training.give_up(reason)
-        report(reason)
+            training.give_up(obstacle)
+        report(obstacle)
         return None
     assert rank_info is not None
     _begun.append(
@@ -120,23 +117,20 @@ def peek(is_own: Callable[[object], bool]) -> Training | None:
     return None
 
 
-def report(why: str) -> None:
-    """Report to the worker why no snapshot is taken, as "reason; advice". An empty string withdraws that."""
-    reason, _, advice = why.partition("; ")
-    log.at_risk(_SOURCE, reason, advice)
+def report(obstacle: Obstacle | None) -> None:
+    """Report to the worker why no snapshot is taken. None withdraws that."""
+    log.at_risk(_SOURCE, obstacle)
 
 
-def _why_not_protected(rank_info: RankInfo | None, *, is_first: bool) -> str:
+def _why_not_protected(rank_info: RankInfo | None, *, is_first: bool) -> Obstacle | None:
     distributed = torch.distributed
     ranks = distributed.get_world_size() if distributed.is_initialized() else None
     if line.is_under_torchrun() or (rank_info and ranks not in (None, len(rank_info.nodes))):
         option = "--nproc-per-node" if line.LAUNCHER in os.environ else "--workers"
-        return f"it starts its own ranks; let DistroML start them, with {option}"
+        return NoSnapshot.OWN_LAUNCHER(option=option)
     if rank_info is None or not rank_info.store:
-        return (
-            "its worker keeps no snapshots for this version of torch or DistroML; upgrade the nodes"
-        )
-    return "" if is_first else _SECOND_LOOP
+        return NoSnapshot.OLD_WORKER()
+    return None if is_first else NoSnapshot.SECOND_LOOP()
 
 
 class Reports:
@@ -164,8 +158,8 @@ class Reports:
         """Return whether some part of the state has reported that a snapshot would lack it."""
         return log.is_at_risk(_SOURCE)
 
-    def obstacle(self, why: str) -> None:
-        report(why)
+    def report(self, obstacle: Obstacle | None) -> None:
+        report(obstacle)
 
 
 class Training:
@@ -272,10 +266,7 @@ class Training:
             self.verifier.end()
             self._snapshots.network.links.abort(str(error))
             if self._snapshots.network.has_timed_out:
-                report(
-                    "a rank has kept the others waiting for longer than the script's timeout; "
-                    "if it does not hang, raise the timeout of the process groups"
-                )
+                report(NoSnapshot.LATE_RANK())
 
     def protect(self, state: State) -> None:
         """Set what snapshots contain."""
@@ -295,14 +286,14 @@ class Training:
         self.notes.suspect = known.suspect
         if known.attempts and known.resumed_step is None and label is not None:
             known.resumed_step = label.step  # the start that took it has given up
-        if reason := self._why_suspect(known, loader):
+        if obstacle := self._why_suspect(known, loader):
             assert known.resumed_step is not None
             self.notes.suspect = notes.Suspect(known.resumed_step, self.rank_info.generation)
             known.attempts = 0
         elif label is None or known.is_from_store:
-            reason = "no snapshot in memory is whole for these ranks"
+            obstacle = NotResumed.NOT_WHOLE()
         elif not first <= label.step <= last:
-            reason = f"the snapshot of step {label.step} is not among the steps of this loop"
+            obstacle = NotResumed.NOT_AMONG_STEPS(step=label.step)
         else:
             self.label, self.notes.decisions = label, known.decisions
             self.notes.is_outdated = known.is_outdated
@@ -310,8 +301,8 @@ class Training:
             self._consider_kept_states(self._keeping, loader, first)
         if self.label is not None:
             self.notes.attempts, self.notes.resumed_step = known.attempts + 1, self.label.step
-        if self.label is None and had_any:
-            self._go_without(reason)
+        if self.label is None and had_any and obstacle:
+            self._go_without(obstacle)
         elif self.label is None and self._files:
             self._files.go_on()
         self.write_notes()
@@ -319,7 +310,7 @@ class Training:
         if self.label is not None:
             self._find_edit(self.label.step)
             if self.label.step > last:
-                self.drop("is beyond the last step of this loop", is_lost=True)
+                self.drop(NotResumed.BEYOND_LAST_STEP(step=self.label.step))
 
     def check_settings(self) -> None:
         """End the run if the selected snapshot would override values that the user has changed, and not confirmed.
@@ -347,21 +338,21 @@ class Training:
 
         self._exit(say_unless_ended, is_alone=True)
 
-    def drop(self, reason: str, *, is_lost: bool = False) -> None:
-        """Free the selected snapshot without loading it. ``reason`` is a predicate, such as "is from another loop".
+    def drop(self, obstacle: Obstacle) -> None:
+        """Free the selected snapshot without loading it.
 
-        Args:
-            is_lost: the script has not come to the snapshot's loop. That ends the run if an edit may be the cause, or
-                if the snapshot is all that an earlier run has left.
+        If the script has not come to the snapshot's loop, that ends the run if an edit may be the cause, or if the
+        snapshot is all that an earlier run has left.
         """
-        assert self.label is not None
-        if is_lost:
-            self._refuse_state(f"it {reason}")
+        if obstacle.is_a(
+            NotResumed.ANOTHER_LOOP, NotResumed.NOT_AMONG_ITEMS, NotResumed.BEYOND_LAST_STEP
+        ):
+            self._refuse_state(obstacle.reason)
         self._review.close()
-        step, self.label = self.label.step, None
+        self.label = None
         self.notes.attempts, self.notes.resumed_step, self.notes.is_from_store = 0, None, False
         self.write_notes()
-        self._go_without(f"the snapshot of step {step} {reason}")
+        self._go_without(obstacle)
 
     def position(self) -> Any:
         """Return what this rank passed to ``after`` for the snapshot to resume from."""
@@ -435,10 +426,10 @@ class Training:
             if is_due or (pace.every == 1 if pace.is_set else self._peers.agree(is_worth, all)):
                 self._snapshot(position)
 
-    def miss(self, completed: int, why: str) -> None:
-        """Report a step after which no snapshot can be taken, and why, in the format of ``report``."""
+    def miss(self, completed: int, obstacle: Obstacle) -> None:
+        """Report a step after which no snapshot can be taken, and why."""
         self.count(completed)
-        report(why)
+        report(obstacle)
         self._note_outdated(is_outdated=True)
         if self._files:
             self._files.miss()
@@ -465,9 +456,9 @@ class Training:
         self._await_mirror()
         self._end_keeping()
 
-    def give_up(self, why: str) -> None:
+    def give_up(self, obstacle: Obstacle | None) -> None:
         """Free the snapshots and take no more, so that a failure restarts from the script's own checkpoint."""
-        self.refuse_if_edited(why)
+        self.refuse_if_edited(str(obstacle or ""))
         self._review.close()
         self._has_given_up = True
         self.verifier.end()
@@ -476,7 +467,7 @@ class Training:
         self._snapshots.clear()
         if self._files:
             self._files.stop()
-        report(why)
+        report(obstacle)
         self._end_keeping()
 
     def distrust(self) -> None:
@@ -526,17 +517,17 @@ class Training:
         found = self._peers.agree(notes.read(self._directory) if is_first else [], notes.newest)
         return notes.merged(found, label.generation if label else 0)
 
-    def _why_suspect(self, known: notes.Notes, loader: Loader | None) -> str:
+    def _why_suspect(self, known: notes.Notes, loader: Loader | None) -> Obstacle | None:
         """Return why the snapshot that the last start selected must give way, with all later ones, if it must."""
         step, rank_info = known.resumed_step, self.rank_info
         if step is None:
-            return ""
+            return None
         if known.attempts >= (1 if rank_info.failed_at_start else MAX_ATTEMPTS):
-            return f"an earlier start made no step from the snapshot of step {step}"
+            return NotResumed.NO_STEP_FROM_IT(step=step)
         # Most such errors are bugs, for which training is not worth beginning again.
         if rank_info.failed_again and (rank_info.has_save or (loader and loader.has_older(step))):
-            return f"the snapshot of step {step} has led to the same error again"
-        return ""
+            return NotResumed.SAME_ERROR_FROM_IT(step=step)
+        return None
 
     def _consider_kept_states(self, keeper: Keeping, loader: Loader, first: int) -> None:
         """Select a kept state unless memory has a snapshot."""
@@ -636,9 +627,9 @@ class Training:
         finally:
             os._exit(MISCONFIGURED_EXIT if error == REFUSES else 1)
 
-    def _go_without(self, reason: str) -> None:
-        self.say(f"{reason}, so the script goes on from its own state")
-        log.tell_drill("dropped", reason)
+    def _go_without(self, obstacle: Obstacle) -> None:
+        self.say(f"{obstacle}, so the script goes on from its own state")
+        log.tell_drill("dropped", obstacle.reason)
         self._snapshots.clear()
         if self._files:
             self._files.go_on()
@@ -722,29 +713,27 @@ class Training:
 
     def _take(self, position: object) -> bool:
         """Take a snapshot if all ranks can, and report this rank's reason if not."""
-        draft, problem, files = None, "", self._files and self._files.capture()
+        draft, obstacle, files = None, None, self._files and self._files.capture()
         try:
             place = position() if callable(position) else position
             captured = self._state.capture((place, files, self._review.digests()))
             captured = self._review.added_to(self.verifier.sharing(captured))
             draft = self._snapshots.draft(self._step, captured)
         except Exception as error:  # the script's own state_dict may raise anything
-            problem = f"its state cannot be copied ({type(error).__name__}: {error})"
+            obstacle = NoSnapshot.NOT_COPIED(error=error)
         try:
             # An incomplete snapshot would change the result. The previous one is still valid.
             is_taken = self._snapshots.take(None if self._reports.is_at_risk() else draft)
         except NotFinite:
-            self._reports.obstacle(
-                "its weights are no longer finite; a restart goes back to the last ones that were"
-            )
+            self._reports.report(NoSnapshot.NOT_FINITE())
             return False
         except TooLittleMemory as error:
             if not self._pace.retry_steps:  # once, although the figures change
-                self._reports.obstacle(f"{error}; free memory, or spread the job over more nodes")
+                self._reports.report(error.obstacle)
             self._pace.retry_steps = 2 * self._pace.retry_steps or 1
             return False
         self._pace.retry_steps = 0
-        self._reports.obstacle(problem)
+        self._reports.report(obstacle)
         return is_taken
 
     def _restore(self) -> None:

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 from torch import nn
 from torch.optim import Optimizer
 
+from distroml.model.layout.obstacles import NoSnapshot, Obstacle
 from distroml.runtime.script.inside import log
 from distroml.runtime.script.inside.state.capture.models import outermost
 from distroml.runtime.training import torch_compat
@@ -100,14 +101,10 @@ class Hooks:
 
     def report(self) -> None:
         """Report a risk if a restart would lack some of the present code, or have more."""
-        log.at_risk(
-            "hooks",
-            self.change(),
-            "make that change before the loop, and switch its effect on and off with a variable",
-        )
+        log.at_risk("hooks", self.change())
 
-    def change(self) -> str:
-        """Describe the first difference from a restarted script, or return an empty string."""
+    def change(self) -> Obstacle | None:
+        """Return the first difference from a restarted script, if any."""
         now = self._read()
         changes = [
             f"{verb} {attachment.owner}"
@@ -125,7 +122,7 @@ class Hooks:
             for path, reference, kind in self._classes
             if (layer := reference()) is not None and type(layer) is not kind
         ]
-        return f"training has {changes[0]}, and a snapshot cannot hold code" if changes else ""
+        return NoSnapshot.CODE_CHANGED(change=changes[0]) if changes else None
 
     def _read(self) -> Counter[_Attachment]:
         found = Counter(_global_hooks())

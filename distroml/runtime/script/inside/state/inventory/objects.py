@@ -16,6 +16,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader
 
+from distroml.model.layout.obstacles import NoSnapshot
 from distroml.runtime.script.inside import log
 from distroml.runtime.script.inside.state.capture import shards
 from distroml.runtime.script.inside.state.capture.addresses import Originals, tensors_in
@@ -34,7 +35,6 @@ from distroml.runtime.training.state.values.stateful import has_state_dict, para
 from distroml.runtime.training.state.values.variables import members, policy
 
 MAX_LISTED = 8
-_MARK_ITERATOR = "wrap the iterator in distroml.batches where the script makes it"
 
 
 class Readers(Protocol):
@@ -85,7 +85,7 @@ class ScriptObjects:
             is_replayed=self._is_replayed,
             is_plain=policy.is_plain,
         )
-        self.variables.iterator_advice = _MARK_ITERATOR if self._readers else ""
+        self.variables.has_marked_loops = bool(self._readers)
         batches.watch_iterators()
 
     def add(self, objects: Mapping[str, Any]) -> bool:
@@ -207,13 +207,8 @@ class ScriptObjects:
         is_lost = any(
             loaders.get(id(iterator)) not in holders for iterator in batches.open_iterators()
         )
-        log.at_risk(
-            "iterators",
-            "it reads a DataLoader whose position a snapshot cannot hold" * is_lost,
-            _MARK_ITERATOR
-            if self._readers
-            else "write 'for step, batch in distroml.steps(..., batches=loader)'",
-        )
+        entry = NoSnapshot.UNMARKED_ITERATOR if self._readers else NoSnapshot.UNNAMED_LOADER
+        log.at_risk("iterators", entry() if is_lost else None)
         return holders
 
     def _variables(self) -> Iterator[tuple[str, str, object]]:

@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from typing import Any, Self
 
 from distroml.common.host.process_tree import stat_of
-from distroml.errors import DistroMLError
+from distroml.model.layout.obstacles import NoSnapshot, NotResumed, Obstacle, Obstructed
 from distroml.runtime.script.inside import log
 from distroml.runtime.script.inside.state.loaders import witness
 from distroml.runtime.script.inside.state.loaders.inputs import KEPT_ITERATOR, Inputs, roots_of
@@ -33,16 +33,8 @@ MAX_REPLAY_S = 1800.0
 """The longest acceptable time for replaying a loader, well within a replacement process's time to catch up."""
 MEASURE_EVERY_S = 10.0
 
-Risk = tuple[str, str]
-"""A pair (reason, advice) that explains why a replacement process could not reach a loader's position."""
 
-_TOO_MANY_DRAWS = (
-    "draws from a random generator that the training also uses, too often to keep all of its states",
-    "give the dataset, sampler and collator a generator of their own, or load with num_workers > 0",
-)
-
-
-class NotRepeatable(DistroMLError):
+class NotRepeatable(Obstructed):
     """A new process cannot bring its loader to the position of the lost one."""
 
 
@@ -62,7 +54,7 @@ class Progress:
     """Whether an epoch has started but ``iter(loader)`` has not been called yet."""
     loading_s: float = 0.0
     """The time spent on loading the batches that a replay would have to load again."""
-    gap: Risk | None = None
+    gap: Obstacle | None = None
     """The reason why the loader's recorded inputs are too incomplete for a replay, or None."""
 
 
@@ -96,7 +88,7 @@ class Batches(ABC):
         """A replacement for a replacement process's next ``iter(loader)``."""
         self._pids: set[int] = set()
         self._measured_at_s, self._workers_s = time.monotonic(), 0.0
-        weakref.finalize(loader, log.at_risk, f"loader {id(self)}", "").atexit = False
+        weakref.finalize(loader, log.at_risk, f"loader {id(self)}", None).atexit = False
         self._search(for_generators=True)
 
     @property
@@ -169,8 +161,7 @@ class Batches(ABC):
     def state_dict(self) -> dict[str, Any]:
         """Return the position at a step boundary, and report a risk if a replacement process could not reach it."""
         inputs = self._read(with_global=False)
-        reason, advice = self._risk() or ("", "")
-        log.at_risk(f"loader {id(self)}", reason and f"its {self.name} loader {reason}", advice)
+        log.at_risk(f"loader {id(self)}", self._risk())
         return {
             "progress": dict(vars(self.progress)),
             "record": self._record.entries,
@@ -201,7 +192,7 @@ class Batches(ABC):
             self._note_unreadable(error)
 
     def _note_unreadable(self, error: Exception) -> None:
-        self.progress.gap = f"has variables that cannot be read ({error!r})", ""
+        self.progress.gap = NoSnapshot.UNREADABLE_LOADER(loader=self.name, error=repr(error))
 
     def _search(self, *, for_generators: bool = False) -> None:
         with self._observing():
@@ -243,7 +234,8 @@ class Batches(ABC):
         if self.progress.gap is None:
             self._record.add(number, moment, values)
             if self._record.is_full and not self._make_room():
-                self.progress.gap, self._record = _TOO_MANY_DRAWS, Record()
+                self.progress.gap = NoSnapshot.SHARED_GENERATOR(loader=self.name)
+                self._record = Record()
 
     def _start(self) -> Iterator[Any]:
         before = _children() if self._workers else set()
@@ -258,7 +250,7 @@ class Batches(ABC):
         self.progress.loading_s += max(0.0, used_s - self._workers_s)
         self._measured_at_s, self._workers_s = time.monotonic(), used_s
 
-    def _risk(self) -> Risk | None:
+    def _risk(self) -> Obstacle | None:
         return self.progress.gap
 
     # --- in a new process --------------------------------------------------------------------------------------
@@ -307,7 +299,7 @@ class Batches(ABC):
         self.progress, self._record = Progress(**saved["progress"]), Record(saved["record"])
         self._load_details(saved["details"])
         if risk := self._risk():
-            raise NotRepeatable(f"its {self.name} loader {'; '.join(filter(None, risk))}")
+            raise NotRepeatable(risk)
         progress, passes = self.progress, self._record.passes()
         if was_used or progress.first:
             self._drop_kept_iterator()
@@ -343,21 +335,20 @@ class Batches(ABC):
             for path, digest in self._inputs.fingerprints().items():
                 if original.get(path, digest) != digest:
                     self._differs(
-                        f"'{spelled(path)}' has changed since the workers of its {self.name} loader got their copies of "
-                        "it; change it between epochs, and without persistent_workers"
+                        NotResumed.CHANGED_FOR_WORKERS(variable=spelled(path), loader=self.name)
                     )
 
     # --- for subclasses ---
 
-    def _differs(self, what: str) -> None:
-        """Report that a replay has other data than the lost process, as "clause; advice".
+    def _differs(self, obstacle: Obstacle) -> None:
+        """Report that a replay has other data than the lost process.
 
         Raises:
             NotRepeatable: the caller is not ``witness.tolerating`` that.
         """
         if witness.tolerate is None:
-            raise NotRepeatable(what)
-        witness.tolerate(what)
+            raise NotRepeatable(obstacle)
+        witness.tolerate(obstacle)
 
     def _outlives_pass(self) -> bool:
         """Return whether the loader carries unrecorded state into its next pass, so that a replay needs both passes."""

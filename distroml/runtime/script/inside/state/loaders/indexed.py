@@ -13,8 +13,9 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from distroml.model.layout.obstacles import NoSnapshot, NotResumed, Obstacle
 from distroml.runtime.script.inside.state.loaders import checksums
-from distroml.runtime.script.inside.state.loaders.batches import MAX_REPLAY_S, Batches, Risk
+from distroml.runtime.script.inside.state.loaders.batches import MAX_REPLAY_S, Batches
 from distroml.runtime.script.inside.state.loaders.inputs import of_samplers
 from distroml.runtime.script.inside.state.loaders.record import FACTS, FORKED, ITER, Moments
 from distroml.runtime.script.inside.state.loaders.values import Values, without_unused_generators
@@ -169,15 +170,13 @@ class IndexedBatches(Batches):
             self._add(progress.number + 1, FACTS, {"workers": list(loading.workers)})
             progress.loading_s = 0.0
 
-    def _risk(self) -> Risk | None:
+    def _risk(self) -> Obstacle | None:
         if self._loading.changed and self.progress.loading_s > MAX_REPLAY_S:
-            return (
-                f"changes '{self._loading.changed}' in its workers, so a new process would have to load batches for more "
-                f"than {MAX_REPLAY_S / 60:.0f} minutes",
-                "let a batch depend only on its indices and on random generators, and have 'cache' in the name of a cache",
+            return NoSnapshot.STATEFUL_WORKERS(
+                loader=self.name, variable=self._loading.changed, minutes=round(MAX_REPLAY_S / 60)
             )
         if any(len(worker.unread) > MAX_UNREAD for worker in self._loading.workers):
-            return "has persistent workers whose random batches are never used", "use fewer workers"
+            return NoSnapshot.UNUSED_BATCHES(loader=self.name)
         return super()._risk()
 
     def _details(self) -> Any:
@@ -229,10 +228,7 @@ class IndexedBatches(Batches):
         return iterator
 
     def _has_other_order(self) -> None:
-        self._differs(
-            f"the sampler of its {self.name} loader gives a new process another order of samples; seed the generators that "
-            "it makes"
-        )
+        self._differs(NotResumed.OTHER_ORDER(loader=self.name))
 
 
 class Sampler:

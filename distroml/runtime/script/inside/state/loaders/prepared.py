@@ -13,6 +13,7 @@ from typing import Any
 
 import torch
 
+from distroml.model.layout.obstacles import Obstacle
 from distroml.runtime.script.inside.injected.hooks.table import MEMORY
 from distroml.runtime.script.inside.patching import replaced
 from distroml.runtime.script.inside.probing import Need, why_unfit
@@ -27,7 +28,7 @@ _OF_DISPATCHERS = (
 )
 
 
-def why_not_resumable(loader: object) -> str | None:
+def why_not_resumable(loader: object) -> Obstacle | None:
     """Return why a replacement process could not resume an epoch of this loader, or None if it can."""
     return why_not_trackable(loader) or why_unfit(_OF_DISPATCHERS if _dispatches(loader) else ())
 

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Any, NamedTuple
 
+from distroml.model.layout.obstacles import NoSnapshot, NotResumed, Obstacle
 from distroml.runtime.script.inside.state.alone import without_collectives
 from distroml.runtime.script.inside.state.capture import pickling
 from distroml.runtime.script.inside.state.capture.byte_logs import ByteLog
@@ -19,7 +20,6 @@ from distroml.runtime.script.inside.state.loaders.batches import (
     MAX_REPLAY_S,
     Batches,
     NotRepeatable,
-    Risk,
 )
 from distroml.runtime.script.inside.state.loaders.inputs import KEPT_ITERATOR
 from distroml.runtime.script.inside.state.loaders.record import FACTS, ITER, Moments
@@ -33,10 +33,6 @@ There must be enough to verify a checkpoint, and few enough for the record to ho
 """
 MAX_CHECKPOINT_BYTES = 4 * 2**20
 
-_TOO_LONG = (
-    f"is a stream that a new process would need more than {MAX_REPLAY_S / 60:.0f} minutes to read again",
-    "use TorchData's StatefulDataLoader, with a dataset whose state_dict includes any shuffle buffer",
-)
 _END = object()
 
 
@@ -121,8 +117,10 @@ class StreamBatches(Batches):
             )
         return not self._record.is_full
 
-    def _risk(self) -> Risk | None:
-        return super()._risk() or (None if self._checkpoint or self._can_replay_all else _TOO_LONG)
+    def _risk(self) -> Obstacle | None:
+        if self.progress.gap or self._checkpoint or self._can_replay_all:
+            return self.progress.gap
+        return NoSnapshot.LONG_STREAM(loader=self.name, minutes=round(MAX_REPLAY_S / 60))
 
     def _details(self) -> Any:
         return self._checkpoints, self._shortened_at
@@ -141,10 +139,7 @@ class StreamBatches(Batches):
             if iterator is not None and checksum == self.progress.checksum:
                 return iterator
             if not self._can_replay_all:
-                problem = (
-                    f"its {self.name} loader gives other batches after load_state_dict, and is too long to be read again; "
-                    "put its buffers and random generators into its state_dict"
-                )
+                problem = NotResumed.INCOMPLETE_STREAM_STATE(loader=self.name)
                 if iterator is None:
                     raise NotRepeatable(problem)
                 self._differs(problem)
@@ -158,10 +153,7 @@ class StreamBatches(Batches):
             started = self._start()
             checksum = self._read_again(started, moments, 0, checksum, last)
         if checksum != self.progress.checksum:
-            self._differs(
-                f"its {self.name} loader gives a new process other batches than it gave the lost one; seed the generators "
-                "that the stream makes, and leave its files unchanged during the run"
-            )
+            self._differs(NotResumed.OTHER_BATCHES(loader=self.name))
             self._go_on_from(checksum)
         return started
 

@@ -10,6 +10,7 @@ from typing import Any, cast
 
 from torch.utils.data import DataLoader, IterableDataset
 
+from distroml.model.layout.obstacles import Obstacle, Unsupported
 from distroml.runtime.script.inside.injected.hooks.table import MEMORY
 from distroml.runtime.script.inside.state.loaders.batches import Batches
 from distroml.runtime.script.inside.state.loaders.indexed import IndexedBatches, Sampler
@@ -39,7 +40,7 @@ def stop_intercepting() -> None:
     begins_pass = None
 
 
-def why_not_trackable(loader: object) -> str | None:
+def why_not_trackable(loader: object) -> Obstacle | None:
     """Return why a replacement process could not resume an epoch of this loader, or None if it can."""
     inner = unwrapped(loader)
     loader_type = type(inner)
@@ -47,9 +48,9 @@ def why_not_trackable(loader: object) -> str | None:
     if loader_type.__flags__ & _IMMUTABLE_TYPE or not (
         has_attributes and hasattr(loader_type, "__iter__")
     ):
-        return f"its loader is a {loader_type.__name__}; use a DataLoader"
+        return Unsupported.LOADER_TYPE(type=loader_type.__name__)
     if vars(inner).get("num_workers") and not vars(inner).get("in_order", True):
-        return "its loader gives batches in the order in which they are ready; leave out in_order=False"
+        return Unsupported.LOADER_OUT_OF_ORDER()
     return None
 
 

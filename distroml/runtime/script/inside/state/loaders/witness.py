@@ -6,6 +6,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Protocol
 
+from distroml.model.layout.obstacles import Obstacle
+
 
 class Witness(Protocol):
     """Compares batches across a restart. A batch is known by its source, and by its number in the pass, from 1."""
@@ -20,12 +22,12 @@ class Witness(Protocol):
 
 current: Witness | None = None
 """The witness of all tracked training loaders, if any."""
-tolerate: Callable[[str], None] | None = None
+tolerate: Callable[[Obstacle], None] | None = None
 """The function that ``tolerating`` has set."""
 
 
 @contextmanager
-def tolerating(report: Callable[[str], None]) -> Iterator[None]:
+def tolerating(report: Callable[[Obstacle], None]) -> Iterator[None]:
     """Let the block's replays ``report`` other data and go on, where they would raise ``NotRepeatable``."""
     global tolerate
     outer, tolerate = tolerate, report

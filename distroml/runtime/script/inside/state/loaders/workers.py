@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
+from distroml.model.layout.obstacles import NotResumed
 from distroml.runtime.script.inside.injected.hooks.table import MEMORY
 from distroml.runtime.script.inside.state.loaders.batches import NotRepeatable
 from distroml.runtime.script.inside.state.loaders.inputs import (
@@ -117,9 +118,7 @@ class _Worker:
             self.load(fetch, indices)  # a worker's first batch may make or seed generators
             for path, generator_state in used.items():
                 if not self._generators.assign(path, generator_state):
-                    raise NotRepeatable(
-                        f"a new worker of its loader lacks the generator '{spelled(path)}'"
-                    )
+                    raise NotRepeatable(NotResumed.MISSING_GENERATOR(generator=spelled(path)))
         for indices in state.unread:
             self.load(fetch, indices)
         return Loaded(None, b"", "")

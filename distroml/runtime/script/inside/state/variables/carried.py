@@ -9,7 +9,7 @@ from collections.abc import Callable, Container, Iterable, Mapping
 from contextlib import suppress
 from typing import Any
 
-from distroml.errors import DistroMLError
+from distroml.model.layout.obstacles import NoSnapshot, NotResumed, Obstacle, Obstructed
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.script.inside import log
 from distroml.runtime.script.inside.state.capture.addresses import Originals
@@ -36,15 +36,10 @@ MAX_NAMED = 5
 MAX_ATTEMPTS = 3
 """The number of attempts per scan. A scan fails if another thread changes a container during it."""
 
-_KEEP_AS_DATA = "keep such state in numbers, tensors, containers, your own objects, or an object with a state_dict that exists before training"
-_NAMES_ITERATOR = re.compile(
-    r"copied \((generator|\w*iterator|chain|cycle|enumerate|islice|map|zip)\)"
-)
-_KEEP_SMALLER = "keep it the same on all ranks, in tensors, or make it smaller"
-_MAKE_THE_SAME = "seed what draws it, so that each start of the script makes the same"
+_ITERATOR_TYPE = re.compile(r"generator|\w*iterator|chain|cycle|enumerate|islice|map|zip")
 
 
-class NotCarried(DistroMLError):
+class NotCarried(Obstructed):
     """A variable of the lost process cannot be restored in this process."""
 
 
@@ -86,13 +81,13 @@ class Variables:
         """Weak references to optimizers of user-defined classes, whose attributes are in no ``state_dict``."""
         self._clock_s = time.monotonic()
         self._last_epoch: object = None
-        self.iterator_advice = ""
-        """What to advise if an iterator cannot be restored, in place of the general advice."""
+        self.has_marked_loops = False
+        """Whether the script could mark an iterator that cannot be restored."""
         self.is_training = self._is_scanned = False
         self.is_used = False
         """Whether this process has made steps that a restoration must undo, or has had stand-ins in its setup."""
-        self._failure = ""
-        """The reason why the last scan is incomplete, or an empty string."""
+        self._failure: Obstacle | None = None
+        """Why the last scan is incomplete, if it is."""
         self._unwatched: list[Path] = []
         self._new_functions: set[str] = set()
         """The roots of the present scan that are functions which the last scan did not find running."""
@@ -132,7 +127,7 @@ class Variables:
         if not self._is_scanned:
             self.scan(is_thorough=False)
         self._is_scanned, watch = False, self._watch
-        log.at_risk("variables", *self._risk())
+        log.at_risk("variables", self._risk())
         return {
             "table": watch.table.flush(),
             "logs": dict(watch.logs),
@@ -191,18 +186,19 @@ class Variables:
         """Restore the script's variables from the lost process's state.
 
         Raises:
-            NotCarried: a required variable cannot be restored, or the scan failed. The message says which.
+            NotCarried: a required variable cannot be restored, or the scan failed.
         """
         entries = entries_in(state["table"])
         restoration = self._restore(state, entries)
         if restoration is None or state["failure"]:
-            raise NotCarried(state["failure"] or self._failure)
+            failure: Any = state["failure"] or self._failure
+            raise NotCarried(failure)
         if self.is_used:
             restoration.undo_the_rest()
         if restoration.failed:
             first = min(restoration.failed, key=len)
             origin = entries[first].origin if first in entries else "training"
-            raise NotCarried("; ".join(_explained(restoration.failed, origin)))
+            raise NotCarried(_explained(restoration.failed, origin))
         logs, left_out = state["logs"], []
         if isinstance(restoration, EditedRestoration):
             entries, logs, left_out = (
@@ -277,7 +273,7 @@ class Variables:
                 self._new_functions = functions - watch.root_names()
                 found = watch.scan(roots, origin_of, **how)
             except Exception as error:
-                self._failure = f"its variables cannot be read ({type(error).__name__}: {error})"
+                self._failure = NoSnapshot.UNREADABLE_VARIABLES(error=error)
                 watch.search.forget()
                 continue
             if changed := self._originals.roots.intersection(watch.changed):
@@ -288,19 +284,18 @@ class Variables:
             self._unwatched = [
                 found.exhausted[limit][:3] for limit in limits if limit in found.exhausted
             ]
-            self._failure = ""
+            self._failure = None
             if beyond := found.exhausted.get("max_variables"):
-                self._failure = (
-                    f"it has too many variables to watch, such as those in '{spelled(beyond)}'"
-                )
+                self._failure = NoSnapshot.TOO_MANY_VARIABLES(variable=spelled(beyond))
             return found
         return None
 
-    def _risk(self) -> tuple[str, str]:
-        if self._failure or not self._watch.risks:
-            return self._failure, ""
-        reason, advice = _explained(self._watch.risks, "training")
-        return reason, (_NAMES_ITERATOR.search(reason) and self.iterator_advice) or advice
+    def _risk(self) -> Obstacle | None:
+        if self._failure or not (risks := self._watch.risks):
+            return self._failure
+        kind = self._watch.risk_types.get(min(risks, key=len), object)
+        can_mark = self.has_marked_loops and bool(_ITERATOR_TYPE.fullmatch(kind.__name__))
+        return _explained(risks, "training", can_mark=can_mark)
 
     def _restore(self, state: dict[str, Any], entries: dict[Path, Entry]) -> Restoration | None:
         for name in {str(path[0]) for path in entries} - self._watch.root_names():
@@ -368,17 +363,17 @@ def _copied_whole(found: Found) -> dict[Path, object]:
     }
 
 
-def _explained(obstacles: Mapping[Path, str], origin: Origin) -> tuple[str, str]:
-    """Return a reason that names the variables, and the advice for the first one."""
-    first = min(obstacles, key=len)
-    obstacle = obstacles[first]
-    what, advice = "is not what the lost process had before its first step", _MAKE_THE_SAME
-    if origin == "training":
-        what = "has changed during training"
-        advice = _KEEP_SMALLER if obstacle == TOO_LARGE else _KEEP_AS_DATA
-    others = [path for path in obstacles if path[: len(first)] != first]
+def _explained(problems: Mapping[Path, str], origin: Origin, *, can_mark: bool = False) -> Obstacle:
+    """Return an obstacle that names the variables, with the advice for the first one."""
+    first = min(problems, key=len)
+    entry = (
+        NoSnapshot.LARGE_VARIABLE if problems[first] == TOO_LARGE else NoSnapshot.OPAQUE_VARIABLE
+    )
+    if origin != "training" or can_mark:
+        entry = NoSnapshot.ITERATOR_VARIABLE if can_mark else NotResumed.OTHER_INITIAL_VALUE
+    others = [path for path in problems if path[: len(first)] != first]
     more = f" (nor can {_named(others)} be carried)" if others else ""
-    return f"'{spelled(first)}' {what}, and {obstacle}{more}", advice
+    return entry(variable=spelled(first), problem=problems[first] + more)
 
 
 def _named(paths: Iterable[Path]) -> str:

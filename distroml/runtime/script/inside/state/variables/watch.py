@@ -72,6 +72,7 @@ class Watch:
         """The values that are too large for the table."""
         self.risks: dict[Path, str] = {}
         """The changed variables that could not be restored in a replacement process, each with the reason."""
+        self.risk_types: dict[Path, type] = {}
         self.late: list[Path] = []
         """The variables in which the last scan found a change that may date from an earlier step."""
         self.changed: list[Path] = []
@@ -237,6 +238,7 @@ class Watch:
         path, is_initial = variable.path, entry.origin != "training"
         self._drop_log(path)
         self.risks.pop(path, None)
+        self.risk_types.pop(path, None)
         if entry.obstacle and entry.form != "shell" and self.is_replayed(variable.value):
             watched.reader = None  # ask again in each scan, since its loop may have ended
             self.table.remove(path)
@@ -252,7 +254,7 @@ class Watch:
                 self.table.remove(path)
                 return
         elif entry.obstacle and not is_initial:
-            self.risks[path] = entry.obstacle
+            self.risks[path], self.risk_types[path] = entry.obstacle, type(variable.value)
         elif entry.form == "state" and not (watched.initial or is_initial):
             self.risks[path] = "is a library's object that a new process would not have made"
         self.table.put(path, entry)
@@ -288,6 +290,7 @@ class Watch:
         self._drop_log(path)
         self._watched.pop(path, None)
         self.risks.pop(path, None)
+        self.risk_types.pop(path, None)
         self.table.remove(path)
         self._entering.forget(path)
 

@@ -16,6 +16,7 @@ from distroml.common.host.capacity import capacity
 from distroml.common.host.memory import claims
 from distroml.common.host.usage import memory_in_use
 from distroml.errors import InvalidSpec
+from distroml.model.layout.obstacles import NotWarm, Obstacle
 from distroml.runtime.script.worker.processes.program import Launch, Program, Recording
 from distroml.runtime.script.worker.processes.standby import room
 from distroml.runtime.script.worker.processes.standby.devices import uses_accelerator
@@ -42,11 +43,11 @@ class RehearsalSlot:
         """What this rank's script has recorded. It outlives the script as long as the ranks keep their setup."""
         self._trains_since_s: float | None = None
         self._starts = 0
-        self.why_none = ""
-        """Why no process rehearses although the script has a recovery that could use one, as "reason; advice"."""
+        self.obstacle: Obstacle | None = None
+        """Why no process rehearses although the script has a recovery that could use one."""
         self._skips_steps = False
         """Whether the script's steps have failed in a rehearsal. Its setup alone is still worth rehearsing."""
-        self._bar = ""
+        self._bar: Obstacle | None = None
         self._watchdog: Watchdog | None = None
         self.killed_pids: deque[int] = deque(maxlen=MAX_STARTS)
         """The last processes that a watchdog has killed, and which therefore explain none of the kernel's kills."""
@@ -67,20 +68,20 @@ class RehearsalSlot:
         """
         if (news := running.take_recording()) is not None:
             self._trains_since_s = self._trains_since_s or time.monotonic()
-            if isinstance(news, str):
+            if isinstance(news, Obstacle):
                 self.forget()
                 self._give_up(news)
             # After a warm takeover, it is the setup that was replayed. Spares would begin again for it.
             elif self.recording is None:
                 self.recording = replace(news, peak_bytes=room.peak_bytes(running.pid))
-                self._starts, self.why_none = 0, ""
+                self._starts, self.obstacle = 0, None
         if self.program is not None and self.program.launch != launch:
             self.dismiss()  # a survivor has another place now
         if self.program is not None:
             self._look(self.program)
         elif self.recording and has_stepped and self._starts < MAX_STARTS and self.is_due(launch):
             if uses_accelerator(running.pid):
-                self._give_up("it would need a free GPU")
+                self._give_up(NotWarm.NO_FREE_GPU())
                 return
             peak_bytes = max(self.recording.peak_bytes, room.peak_bytes(running.pid))
             self.start(launch, replace(self.recording, peak_bytes=peak_bytes))
@@ -88,7 +89,7 @@ class RehearsalSlot:
     def adopt(self, recording: Recording) -> None:
         """Take another rank's recording, as a spare does."""
         self.forget()
-        self.recording, self._starts, self.why_none = recording, 0, ""
+        self.recording, self._starts, self.obstacle = recording, 0, None
         self._trains_since_s = self._trains_since_s or time.monotonic()
 
     def maintain_spare(self, launch: Launch, *, is_urgent: bool, has_device: bool) -> None:
@@ -111,8 +112,8 @@ class RehearsalSlot:
         needs = room.needs_of(recording.peak_bytes, ranks, memory_in_use(limits))
         try:
             with claims.claims_in(self._root) as others:
-                if reason := room.why_no_room(needs, room.room_bytes(limits, others)):
-                    self._give_up(reason)
+                if obstacle := room.why_no_room(needs, room.room_bytes(limits, others)):
+                    self._give_up(obstacle)
                     return
                 self.program = program = Program(launch, self._root)
                 program.rehearse(recording, has_device=has_device, skips_steps=self._skips_steps)
@@ -124,7 +125,7 @@ class RehearsalSlot:
                 program, limits, needs, is_paced=is_paced, before_kill=self.killed_pids.append
             )
         except (OSError, InvalidSpec) as error:  # training continues without
-            self._give_up(f"the process could not be started: {error}")
+            self._give_up(NotWarm.NOT_STARTED(error=str(error)))
 
     def is_warm(self, launch: Launch) -> bool:
         """Return whether a process has finished its rehearsal as the rank that ``launch`` describes."""
@@ -152,10 +153,10 @@ class RehearsalSlot:
         self.dismiss()
         self.recording = None
 
-    def bar(self, reason: str) -> None:
+    def bar(self, obstacle: Obstacle) -> None:
         """End the present rehearsal, and start no other for the rest of the run."""
         self.forget()
-        self._bar = reason
+        self._bar = obstacle
 
     def is_due(self, launch: Launch) -> bool:
         """Return whether the script has trained for long enough that a rehearsal pays."""
@@ -171,31 +172,31 @@ class RehearsalSlot:
         was_warm = program.is_warm
         exit_code = program.exit_code()
         program.listen()
-        if self._watchdog and self._watchdog.reason:
-            self._give_up(self._watchdog.reason)
+        if self._watchdog and self._watchdog.obstacle:
+            self._give_up(self._watchdog.obstacle)
         elif program.refusal:
             self._has_failed(program, program.refusal)
         elif exit_code is not None and exit_code < 0 and self._starts < MAX_STARTS:
             self.dismiss()
         elif exit_code is not None and exit_code < 0:
-            self._give_up(f"it was killed {MAX_STARTS} times, last by signal {-exit_code}")
+            self._give_up(NotWarm.KILLED(count=MAX_STARTS, signal=-exit_code))
         elif exit_code is not None:
             error, _ = last_traceback(end_of_file(program.held_errors))
-            reason = f"the script ended in its rehearsal: {error or f'code {exit_code}'}"
-            self._has_failed(program, reason)
+            obstacle = NotWarm.SCRIPT_ENDED(error=error or f"code {exit_code}")
+            self._has_failed(program, obstacle)
         elif program.is_warm and not was_warm:
             log_line("a standby process has rehearsed, and is warm")
 
-    def _has_failed(self, program: Program, reason: str) -> None:
+    def _has_failed(self, program: Program, obstacle: Obstacle) -> None:
         """Try again without steps if a loop has failed in those, and otherwise give up."""
         if self._skips_steps or program.snapshot_interval is None:
-            self._give_up(reason)
+            self._give_up(obstacle)
         else:
             self.dismiss()
             self._skips_steps, self._starts = True, self._starts - 1
-            log_line(f"a standby process will rehearse only the setup, and no step: {reason}")
+            log_line(f"a standby process will rehearse only the setup, and no step: {obstacle}")
 
-    def _give_up(self, reason: str) -> None:
+    def _give_up(self, obstacle: Obstacle) -> None:
         self.dismiss()
-        self._starts, self.why_none = MAX_STARTS, reason
-        log_line(f"no standby process rehearses: {reason}")
+        self._starts, self.obstacle = MAX_STARTS, obstacle
+        log_line(f"no standby process rehearses: {obstacle}")

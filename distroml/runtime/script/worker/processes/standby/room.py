@@ -12,6 +12,7 @@ from distroml.common.host.memory.claims import RESERVE_SHARE, Claim
 from distroml.common.host.process_tree import descendants_of, read_proc, state_of
 from distroml.common.host.usage import memory_in_use
 from distroml.common.text.sizes import size
+from distroml.model.layout.obstacles import NotWarm, Obstacle
 from distroml.runtime.script.inside.injected.standby.guard import link
 from distroml.runtime.script.worker.processes.descendants import own_memory_bytes
 
@@ -41,21 +42,21 @@ def needs_of(peak_bytes: int, ranks: int, used_bytes: int) -> Needs:
     return Needs(peak_bytes, int(HEADROOM_SHARE * ranks_bytes))
 
 
-def why_no_room(needs: Needs, room_bytes: int) -> str:
-    """Return why a rehearsal cannot begin, or an empty string."""
+def why_no_room(needs: Needs, room_bytes: int) -> Obstacle | None:
+    """Return why a rehearsal cannot begin, or None."""
     spare_bytes = room_bytes - int(START_FACTOR * needs.headroom_bytes)
     if needs.peak_bytes <= spare_bytes:
-        return ""
-    return f"it needs {size(needs.peak_bytes)} of memory, and its host can spare {size(max(0, spare_bytes))}"
+        return None
+    return NotWarm.NO_ROOM(needed=size(needs.peak_bytes), room=size(max(0, spare_bytes)))
 
 
-def why_give_way(needs: Needs, held_bytes: int, room_bytes: int) -> str:
-    """Return why a process that rehearses or is warm must end, or an empty string."""
+def why_give_way(needs: Needs, held_bytes: int, room_bytes: int) -> Obstacle | None:
+    """Return why a process that rehearses or is warm must end, or None."""
     if room_bytes < needs.headroom_bytes:
-        return f"its host ran short of memory, so it gave back {size(held_bytes)}"
+        return NotWarm.HOST_SHORT(size=size(held_bytes))
     if needs.peak_bytes and held_bytes > GROWTH_FACTOR * needs.peak_bytes + GROWTH_BYTES:
-        return f"it grew to {size(held_bytes)}, although its rank has needed only {size(needs.peak_bytes)}"
-    return ""
+        return NotWarm.GREW(size=size(held_bytes), peak=size(needs.peak_bytes))
+    return None
 
 
 def room_bytes(limits: Capacity, claims: Sequence[Claim] = (), root: Path = Path("/")) -> int:

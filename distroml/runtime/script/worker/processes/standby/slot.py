@@ -68,7 +68,7 @@ class StandbySlot:
         rehearsal, fact = self.rehearsal, self._fact
         if (program := rehearsal.program) is None:
             # A run that ends before a rehearsal would begin has not missed one.
-            why = rehearsal.why_none if self._is_rehearsal_due else ""
+            why = str(rehearsal.obstacle or "") if self._is_rehearsal_due else ""
             return fact and replace(fact, why_no_rehearsal=why)
         fact = fact or Standby(pid=program.pid, ready=False)
         return replace(

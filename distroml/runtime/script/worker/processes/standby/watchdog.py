@@ -14,6 +14,7 @@ from distroml.common.host.memory import claims
 from distroml.common.host.process_tree import cleaner_of, state_of
 from distroml.common.text.quantities import duration
 from distroml.common.wakeups import until_calm_round_s
+from distroml.model.layout.obstacles import NotWarm, Obstacle
 from distroml.runtime.script.worker.processes.descendants import send
 from distroml.runtime.script.worker.processes.program import Program
 from distroml.runtime.script.worker.processes.standby import room
@@ -58,7 +59,7 @@ class Watchdog:
         self._pause_s = LOOK_S
         self.held_bytes = 0
         """The private memory of the process and its descendants."""
-        self.reason = ""
+        self.obstacle: Obstacle | None = None
         """Why the process was killed, if it was."""
         self._is_closed = threading.Event()
         self._thread = threading.Thread(target=self._run, name="rehearsal", daemon=True)
@@ -71,17 +72,17 @@ class Watchdog:
 
     def _run(self) -> None:
         try:
-            while not (reason := self._look()):
+            while not (obstacle := self._look()):
                 if self._is_closed.wait(self._pause_s):
                     return
         except OSError as error:
-            reason = f"it cannot be kept from slowing the ranks ({error.strerror})"
+            obstacle = NotWarm.NOT_PACED(error=error.strerror)
         finally:
             self._stopper.resume()
-        self.reason = reason
+        self.obstacle = obstacle
         self._kill()
 
-    def _look(self) -> str:
+    def _look(self) -> Obstacle | None:
         """Pace the process, and return why it must end, if so."""
         now_s, is_warm = time.monotonic(), self._program.is_warm
         # Reading /proc for each thread takes the ranks' time too, so a process at rest is left alone.
@@ -89,22 +90,22 @@ class Watchdog:
         if 0 < len(pids) <= ALONE or now_s - self._weighed_s >= WEIGH_S:
             self._weighed_s, self.held_bytes = now_s, room.tree_bytes(self._program.pid)
         if claims.is_revoked(self._directory):
-            return "a snapshot needed its memory"
+            return NotWarm.MEMORY_REVOKED()
         room_bytes = room.room_bytes(self._limits)
-        if reason := room.why_give_way(self._needs, self.held_bytes, room_bytes):
-            return reason
+        if obstacle := room.why_give_way(self._needs, self.held_bytes, room_bytes):
+            return obstacle
         safe_s = (room_bytes - self._needs.headroom_bytes) / FILLING_BYTES_PER_S
         self._pause_s = LOOK_S if pids else min(max(LOOK_S, safe_s), until_calm_round_s(now_s))
         if is_warm:
             self._stopper.resume()
         if not pids:
-            return ""
+            return None
         self._ran_s += 0 if self._stopper.has_stopped else LOOK_S
         if self._ran_s > MAX_RUN_S:
-            return f"its setup and first steps did not end within {duration(MAX_RUN_S)}"
-        return "" if self._meter is None else self._pace(self._meter, pids)
+            return NotWarm.ENDLESS_SETUP(time=duration(MAX_RUN_S))
+        return None if self._meter is None else self._pace(self._meter, pids)
 
-    def _pace(self, meter: Meter, pids: list[int]) -> str:
+    def _pace(self, meter: Meter, pids: list[int]) -> Obstacle | None:
         lap = meter.lap(pids)
         self._balance_s = balance_after(
             self._balance_s, lap, ranks=self._ranks, cpus=self._limits.cpus
@@ -119,8 +120,8 @@ class Watchdog:
             self._stopper.resume()
             self._locked_s += lap.length_s
             if self._locked_s > MAX_LOCKED_S:
-                return f"it would slow the ranks, and cannot be paused while it has locked {path}"
-        return ""
+                return NotWarm.LOCK_WHILE_PAUSED(path=path)
+        return None
 
     def _kill(self) -> None:
         pids = [pid for pid in self._program.tree() if not cleaner_of(pid)]

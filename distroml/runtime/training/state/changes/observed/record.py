@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 import msgspec
 
 from distroml.common.decoders import decode_msgpack
-from distroml.model.layout.script_facts import Risk
+from distroml.model.layout.obstacles import Obstacle
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.training.state.changes.observed.inventory import Address
 from distroml.runtime.training.state.changes.observed.packing import Packed
@@ -37,13 +37,13 @@ class Variables:
     agreed: set[Address] = field(default_factory=set)
     """The variables that were equal on all ranks while each rank had one logical shard."""
     differing: set[Address] = field(default_factory=set)
-    uncopied: dict[Address, Risk] = field(default_factory=dict)
+    uncopied: dict[Address, Obstacle] = field(default_factory=dict)
     """The variables that some rank cannot copy, with the resulting risk."""
     mirrors: dict[Address, list[bytes]] = field(default_factory=dict)
     """The values of all logical shards, for small variables that differ."""
     unmerged: set[str] = field(default_factory=set)
     """The paths of attributes that turned out to differ between workers; see ``Places.differing``."""
-    risk: Risk | None = None
+    risk: Obstacle | None = None
     """The risk of losing variables that the job's protection status reports."""
     is_carried: bool = False
     arrived: bytes | None = None

@@ -34,7 +34,7 @@ ALL_OTHER = NESTED._replace(signs=Signs(b"other", b"other"))
     ],
 )
 def test_whether_a_snapshot_belongs_to_a_loop(saved, now, step, belongs):
-    assert (why_another(saved, now, step) == "") is belongs
+    assert (why_another(saved, now, step) is None) is belongs
 
 
 def test_a_while_loop_counts_as_a_loop_but_an_exception_handler_does_not():

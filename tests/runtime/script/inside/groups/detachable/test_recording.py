@@ -86,7 +86,7 @@ def test_without_a_result_all_ranks_seem_to_have_sent_the_same(name, count, expe
 def test_the_small_results_of_a_setup_are_bounded(monkeypatch):
     monkeypatch.setattr(limits, "MAX_SETUP_BYTES", 4)
     assert not rehearsal_of([summed(1)] * 3).obstacle
-    assert "small results" in rehearsal_of([summed(1)] * 4).obstacle
+    assert "small results" in rehearsal_of([summed(1)] * 4).obstacle.reason
 
 
 @pytest.mark.parametrize(

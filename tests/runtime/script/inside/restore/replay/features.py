@@ -25,6 +25,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 from distroml.errors import DistroMLError
+from distroml.model.layout.obstacles import Obstacle
 from distroml.runtime.script.inside import controller, log
 from distroml.runtime.script.inside.injected.hooks.table import IN_PLACE
 from distroml.runtime.script.inside.restore.replay import member
@@ -75,7 +76,7 @@ def after_meeting(features: Collection[str]) -> None:
             dist.barrier()
     if "thread_hangs" in features and session.is_behind:
         sys.stdout = SimpleNamespace(flush=threading.Event().wait)
-        controller.fall_back("the new process gives up")
+        controller.fall_back(Obstacle("the new process gives up"))
     if "thread_imports" in features and session.is_behind:
         Path("trains_on_import.py").write_text(
             f"import {__name__} as it; it._import_has_begun.set(); it.dist.barrier()"
@@ -94,9 +95,9 @@ def before_training(features: Collection[str], wrapped: DistributedDataParallel)
     if "hook" in features:
         wrapped.register_comm_hook(None, default_hooks.fp16_compress_hook)
     if "one_rank_only" in features and dist.get_rank() == 1:
-        controller.fall_back("this rank has something that the others lack")
+        controller.fall_back(Obstacle("this rank has something that the others lack"))
     if "untried" in features:
-        controller.fall_back("this version was not tried")
+        controller.fall_back(Obstacle("this version was not tried"))
 
 
 def before_top(features: Collection[str], step: int) -> None:

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from distroml.model.layout.obstacles import Obstacle
 from distroml.runtime.script.inside import controller, log, rehearsal
 from distroml.runtime.script.inside.injected.hooks.table import IN_PLACE
 from distroml.runtime.script.inside.restore.replay.channel import Channel
@@ -64,15 +65,15 @@ def _rehearse(recording: Path) -> None:
         recording.with_suffix(".new").write_bytes(data)
         recording.with_suffix(".new").replace(recording)
 
-    def refuse(reason: str) -> None:
-        print(f"the rehearsal is refused: {reason}", flush=True)
+    def refuse(obstacle: Obstacle) -> None:
+        print(f"the rehearsal is refused: {obstacle}", flush=True)
         recording.unlink()
         os.kill(os.getpid(), signal.SIGKILL)
 
     vars(rehearsal).update(
         is_wanted=lambda: True,
         offer=offer,
-        decline=lambda reason: recording.unlink(missing_ok=True),
+        withdraw=lambda obstacle: recording.unlink(missing_ok=True),
         is_rehearsing=lambda: bool(held),
         recording=recording.read_bytes,
         skips_steps=lambda: print(DRY_STEP),
@@ -87,10 +88,10 @@ def _skip_update(call: Callable[..., None], hooks: UpdateHooks) -> None:
     call(hooks)
 
 
-def _at_risk(call: Callable[..., None], source: str, reason: str, advice: str = "") -> None:
-    if reason:
-        print(f"{AT_RISK} {source}: {reason}")
-    call(source, reason, advice)
+def _at_risk(call: Callable[..., None], source: str, obstacle: Obstacle | None) -> None:
+    if obstacle:
+        print(f"{AT_RISK} {source}: {obstacle.reason}")
+    call(source, obstacle)
 
 
 def _before(place: str, call: Callable[..., Any], *arguments: Any) -> Any:

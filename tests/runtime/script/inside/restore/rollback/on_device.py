@@ -15,6 +15,7 @@ from unittest import mock
 import torch
 from torch import nn
 
+from distroml.model.layout.obstacles import Obstacle
 from distroml.runtime.script.inside.restore.rollback.blobs.tensors import State
 from distroml.runtime.script.inside.restore.rollback.staging.copies import Copies
 from distroml.runtime.script.inside.restore.rollback.training import Training
@@ -128,7 +129,7 @@ def outcome(habit, directory):
     for step in range(first + 1, STEPS + 1):
         script.step(step)
         training.after(step)
-    training.give_up("the test is over")
+    training.give_up(Obstacle("the test is over"))
     undisturbed = Script(habit)
     for step in range(1, STEPS + 1):
         undisturbed.step(step)

@@ -39,13 +39,13 @@ CHANGES = {
 @pytest.mark.parametrize("words", CHANGES)
 def test_a_lasting_change_is_named(words):
     CHANGES[words](watched := Watched())
-    assert words in watched.hooks.change()
+    assert words in watched.hooks.change().reason
 
 
 def test_a_global_hook_is_named_until_it_is_removed():
     watched = Watched()
     with nn.modules.module.register_module_forward_hook(hook):
-        assert "all layers" in watched.hooks.change()
+        assert "all layers" in watched.hooks.change().reason
     assert not watched.hooks.change()
 
 
@@ -71,4 +71,4 @@ def test_a_restart_repeats_the_top_of_the_present_epoch_only():
     hooks.begin_epoch()
     layer.register_forward_hook(hook)
     hooks.end_epoch_setup()
-    assert "added a hook to 'model.0'" in hooks.change()
+    assert "added a hook to 'model.0'" in hooks.change().reason

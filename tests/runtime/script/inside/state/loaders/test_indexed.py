@@ -116,7 +116,7 @@ def test_a_sampler_that_cannot_be_repeated_is_named():
     calm, told = Run(make), []
     with witness.tolerating(told.append):
         resumed = Run(make, resumes=calm.tops[1, 7])
-    assert "another order of samples" in told[0]
+    assert "another order of samples" in told[0].reason
     assert [place for place, *_ in resumed.steps] == [at for at, *_ in calm.steps if at >= (1, 7)]
 
 
@@ -155,6 +155,6 @@ def test_another_pass_within_an_epoch_leaves_its_position_alone():
 
 def test_what_cannot_be_tracked_is_named():
     assert why_not_trackable(noisy()()) is None
-    assert "in_order" in why_not_trackable(noisy(num_workers=1, in_order=False)())
-    assert "list" in why_not_trackable([])
-    assert "generator" in why_not_trackable(one for one in ())
+    assert "in_order" in str(why_not_trackable(noisy(num_workers=1, in_order=False)()))
+    assert "list" in str(why_not_trackable([]))
+    assert "generator" in str(why_not_trackable(one for one in ()))

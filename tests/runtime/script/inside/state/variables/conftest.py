@@ -98,7 +98,7 @@ Run = Callable[[Callable[[], Any]], Job]
 def run(monkeypatch: pytest.MonkeyPatch) -> Run:
     risks: dict[str, str] = {}
     monkeypatch.setattr(
-        log, "at_risk", lambda source, reason, advice: risks.update({source: reason})
+        log, "at_risk", lambda source, risk: risks.update({source: risk.reason if risk else ""})
     )
     monkeypatch.setattr(replicas, "MAX_SENT_BYTES", ROOM_BYTES)
     monkeypatch.setattr(replicas, "MIN_SENT_BYTES", ROOM_BYTES)

@@ -43,7 +43,7 @@ def test_a_changing_buffer_is_restored_twice(
     monkeypatch: pytest.MonkeyPatch, kind: str, limit: str, scans_each_step: bool
 ) -> None:
     risks = []
-    monkeypatch.setattr(log, "at_risk", lambda source, reason, advice: risks.append(reason))
+    monkeypatch.setattr(log, "at_risk", lambda _, risk: risks.append(risk.reason if risk else ""))
     monkeypatch.setattr(readers, limit, 100)
     script, variables = started(kind)
     variables.scan(is_thorough=True)

@@ -17,7 +17,7 @@ def test_room_is_left_for_the_saves_of_all_ranks_under_the_same_limit():
     assert (shared.headroom_bytes, own.headroom_bytes) == (6 * GIB, 1.25 * GIB)
     assert not room.why_no_room(shared, 12 * GIB)
     refusal = "it needs 4.0 GiB of memory, and its host can spare 3.0 GiB"
-    assert room.why_no_room(shared, 11 * GIB) == refusal
+    assert room.why_no_room(shared, 11 * GIB).reason == refusal
 
 
 @pytest.mark.parametrize(
@@ -30,7 +30,8 @@ def test_room_is_left_for_the_saves_of_all_ranks_under_the_same_limit():
     ],
 )
 def test_a_process_gives_way_if_the_host_is_short_or_it_keeps_growing(peak, held, free, reason):
-    assert room.why_give_way(Needs(peak * GIB, 2 * GIB), held * GIB, free * GIB) == reason
+    obstacle = room.why_give_way(Needs(peak * GIB, 2 * GIB), held * GIB, free * GIB)
+    assert str(obstacle or "") == reason
 
 
 @pytest.mark.parametrize(

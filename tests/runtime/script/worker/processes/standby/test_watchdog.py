@@ -65,16 +65,16 @@ def test_a_rehearsal_that_holds_a_lock_is_ended_rather_than_stopped(start, monke
     monkeypatch.setattr(watchdog, "held_lock", lambda *_: "/cache/lock")
     monkeypatch.setattr(watchdog, "MAX_LOCKED_S", 0.5)
     slot, is_warm = start(SPINS)
-    until(lambda: is_warm() or slot.why_none)
-    assert slot.why_none.endswith("cannot be paused while it has locked /cache/lock")
+    until(lambda: is_warm() or slot.obstacle)
+    assert slot.obstacle.reason.endswith("cannot be paused while it has locked /cache/lock")
 
 
 def test_a_rehearsal_that_never_ends_is_ended(start, monkeypatch):
     monkeypatch.setenv("DISTROML_REHEARSE_AFTER", "0")
     monkeypatch.setattr(watchdog, "MAX_RUN_S", 0.3)
     slot, is_warm = start(SPINS)
-    until(lambda: is_warm() or slot.why_none)
-    assert "did not end within" in slot.why_none
+    until(lambda: is_warm() or slot.obstacle)
+    assert "did not end within" in slot.obstacle.reason
 
 
 def test_a_warm_process_is_gone_when_a_snapshot_has_asked_for_its_memory(
@@ -86,7 +86,7 @@ def test_a_warm_process_is_gone_when_a_snapshot_has_asked_for_its_memory(
     claims.revoke_all(tmp_path / "programs")
     assert state_of(slot.program.pid) == "Z"
     assert not is_warm()
-    assert slot.why_none == "a snapshot needed its memory"
+    assert slot.obstacle.reason == "a snapshot needed its memory"
 
 
 def test_two_ranks_do_not_count_on_the_same_memory(start):
@@ -94,7 +94,7 @@ def test_two_ranks_do_not_count_on_the_same_memory(start):
     (first, _), (second, _) = start(SPINS, most_bytes), start(SPINS, most_bytes)
     assert first.program is not None
     assert second.program is None
-    assert "its host can spare" in second.why_none
+    assert "its host can spare" in second.obstacle.reason
 
 
 def test_a_warm_process_outlasts_the_recording_of_a_newcomer(start, monkeypatch):

@@ -11,6 +11,7 @@ from pkgutil import resolve_name
 from typing import Any
 from weakref import WeakSet
 
+from distroml.model.layout.obstacles import Obstacle, Unsupported
 from distroml.runtime.script.inside import controller
 from distroml.runtime.script.inside.fronts.frameworks.accelerate import epochs
 from distroml.runtime.script.inside.fronts.frameworks.accelerate.loop import LOADERS, Loop
@@ -46,18 +47,18 @@ class _Support:
     """The hooks for the methods of ``Accelerator``, and ``follow``, which implements ``distroml.epochs``."""
 
     def __init__(self) -> None:
-        self.unfit: str | None = None
+        self.unfit: Obstacle | None = None
         """The reason why this Accelerate release is unsupported, if any. It affects custom loops, not Trainer."""
         self._accelerators: WeakSet[Any] = WeakSet()
         self._has_loop = False
-        self._lack = "its loop on Accelerate lacks the line 'for epoch in distroml.epochs(n):'"
+        self._lack = Unsupported.NO_EPOCHS()
         """Why there is no loop to follow. That matters only once the script trains without a marked one."""
 
     def construct(
         self, init: Callable[..., None], accelerator: Any, /, *arguments: Any, **named: Any
     ) -> None:
         if sharding.is_chosen("megatron_lm", named):
-            controller.fall_back("it uses Megatron-LM")
+            controller.fall_back(Unsupported.MEGATRON())
         elif library := sharding.library_in(named):
             controller.observe_sharding(library)
         init(accelerator, *arguments, **named)
@@ -78,11 +79,11 @@ class _Support:
     def _follow(self, numbers: range, items: Iterable[int], frame: Any) -> Iterable[int]:
         prepared = [accelerator for accelerator in self._accelerators if accelerator._models]
         if self._has_loop:
-            controller.fall_back("it calls distroml.epochs a second time")
+            controller.fall_back(Unsupported.SECOND_EPOCHS())
         elif len(prepared) != 1:
-            self._lack = f"distroml.epochs needs one Accelerator that has prepared a model, and found {len(prepared)}"
+            self._lack = Unsupported.NOT_ONE_ACCELERATOR(count=len(prepared))
         elif not prepared[0]._optimizers:
-            self._lack = "its optimizer was not given to accelerator.prepare"
+            self._lack = Unsupported.OPTIMIZER_NOT_PREPARED()
         else:
             self._has_loop = True
             controller.observe_framework("Accelerate", may_be_marked=True)

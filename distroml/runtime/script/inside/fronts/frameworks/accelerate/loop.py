@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 from torch.utils.data import IterableDataset
 
+from distroml.model.layout.obstacles import Obstacle, Unsupported
 from distroml.runtime.script.inside import controller
 from distroml.runtime.script.inside.fronts.frameworks.accelerate.frames import is_at_for
 from distroml.runtime.script.inside.fronts.frameworks.accelerate.state import LoopState
@@ -79,15 +80,13 @@ class Loop:
     def __iter__(self) -> Iterator[int]:
         numbers = self._items
         if self._has_begun:
-            controller.fall_back("it iterates distroml.epochs a second time")
+            controller.fall_back(Unsupported.EPOCHS_REUSED())
         elif (
             _frames_up_to(self._frame) != [self._frame]
             or not is_at_for(self._frame)
             or counting.iterators_that_wait(__package__)
         ):
-            controller.fall_back(
-                "its loop over epochs is not a plain 'for epoch in distroml.epochs(n):'"
-            )
+            controller.fall_back(Unsupported.EPOCHS_NOT_PLAIN())
         self._has_begun = True
         if point := controller.steer():
             numbers = range(point.position.epoch, self._numbers.stop)
@@ -100,7 +99,7 @@ class Loop:
                 self._awaits_loader = True
                 yield self._epoch
                 if self._awaits_loader:
-                    controller.fall_back("an epoch iterates no loader from accelerator.prepare")
+                    controller.fall_back(Unsupported.NO_PREPARED_LOADER())
         finally:  # also after break and return
             self._awaits_loader = False
             self._fast_forwarding.close()
@@ -125,8 +124,8 @@ class Loop:
 
     def _follow(self, loader: Any, batches: Any) -> Any:
         """Wrap ``batches`` to mark step boundaries. Disable recovery in place if the loop or loader is unsupported."""
-        if reason := self._why_not_followed(loader):
-            controller.fall_back(reason)
+        if obstacle := self._why_not_followed(loader):
+            controller.fall_back(obstacle)
             return batches
         tracking.stop_intercepting()
         self._pass = epoch = PreparedEpoch(loader, batches)
@@ -162,11 +161,9 @@ class Loop:
             yield batch
             is_idle &= step == self._step and controller.is_between_steps()
         if is_idle:
-            controller.fall_back(
-                "the first loader that an epoch iterates does not train; evaluate after training"
-            )
+            controller.fall_back(Unsupported.EVALUATES_FIRST())
 
-    def _why_not_followed(self, loader: Any) -> str | None:
+    def _why_not_followed(self, loader: Any) -> Obstacle | None:
         """Return why the loop over ``loader`` is unsupported, or None. Also record the script's frames."""
         frames = _frames_up_to(self._frame)
         if (
@@ -174,13 +171,13 @@ class Loop:
             or not is_at_for(frames[-1])
             or any(frame.f_code.co_flags & inspect.CO_GENERATOR for frame in frames)
         ):
-            return "its batches do not come from a plain 'for batch in loader:', with enumerate and tqdm at most"
+            return Unsupported.BATCHES_NOT_PLAIN()
         self._own.frames = frames
         site = frames[-1].f_code, frames[-1].f_lasti
         if site not in self._checked:
             self._checked.add(site)
             if others := counting.iterators_that_wait(__package__) - {"enumerate"}:
-                return f"its batches pass through {min(others)}, which would count from 0 in a new process"
+                return Unsupported.COUNTING_WRAPPER(wrapper=min(others))
         return why_not_resumable(loader)
 
     def _place(self) -> dict[str, Any]:

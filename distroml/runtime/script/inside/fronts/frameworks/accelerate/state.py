@@ -63,7 +63,7 @@ class LoopState:
             try:
                 self._variables.load_state_dict(state["variables"])
             except NotCarried as error:
-                controller.restart(str(error))
+                controller.restart(error.obstacle)
 
     def _roots(self) -> dict[str, object]:
         roots: dict[str, object] = {

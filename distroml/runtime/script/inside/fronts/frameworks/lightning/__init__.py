@@ -6,6 +6,7 @@ Nothing here imports Lightning. Each function receives the name of the package t
 
 from __future__ import annotations
 
+from distroml.model.layout.obstacles import Unsupported
 from distroml.runtime.script.inside.fronts.frameworks.lightning import (
     checkpoints,
     fit,
@@ -24,11 +25,11 @@ def install(package: str) -> None:
     fabric = "lightning.fabric" if package == "lightning.pytorch" else "lightning_fabric"
     fall_back_in(
         f"{fabric}.fabric:Fabric.__init__",
-        "it uses Lightning Fabric, whose loop is the script's own",
+        Unsupported.FABRIC(),
     )
     hooks = fit.hooks(package) | checkpoints.hooks(package) | loggers.hooks(fabric)
-    if reason := why_unfit([*hooks, *logged.needs(package)]):
-        fall_back_in(f"{package}.trainer:Trainer.__init__", reason)
+    if obstacle := why_unfit([*hooks, *logged.needs(package)]):
+        fall_back_in(f"{package}.trainer:Trainer.__init__", obstacle)
     else:
         persistent.install()
         install_hooks(hooks)

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from typing import Any
 
+from distroml.model.layout.obstacles import Obstacle, Unsupported
 from distroml.runtime.script.inside.state.loaders.tracking import why_not_trackable
 
 _SHARDED = ("FSDPStrategy", "ModelParallelStrategy", "DeepSpeedStrategy")
 _TUNERS = frozenset(("BatchSizeFinder", "LearningRateFinder"))
 
 
-def why_not_trainer(trainer: Any) -> str | None:
+def why_not_trainer(trainer: Any) -> Obstacle | None:
     """Return why recovery in place does not support the trainer's configuration, or None.
 
     This can be called before the process group exists.
@@ -18,14 +19,14 @@ def why_not_trainer(trainer: Any) -> str | None:
     strategy = trainer.strategy
     is_alone = trainer.world_size == 1 and is_a(strategy, "SingleDeviceStrategy")
     if not (is_alone or is_a(strategy, "DDPStrategy") or sharding_of(trainer)):
-        return f"its strategy is {type(strategy).__name__}; use ddp, fsdp or deepspeed"
+        return Unsupported.STRATEGY(strategy=type(strategy).__name__)
     if is_a(strategy, "DDPStrategy") and strategy._start_method != "popen":
-        return f"its strategy starts processes by {strategy._start_method}; use ddp"
+        return Unsupported.SPAWNING_STRATEGY(method=strategy._start_method)
     if getattr(trainer, "_val_check_time_interval", None) is not None:  # since 2.6
-        return "its val_check_interval is a time, so a step cannot be repeated"
+        return Unsupported.TIMED_VALIDATION()
     for callback in trainer.callbacks:
         if any(is_a(callback, name) for name in _TUNERS):
-            return f"its {type(callback).__name__} trains before the training"
+            return Unsupported.TUNER(callback=type(callback).__name__)
     return None
 
 
@@ -34,18 +35,18 @@ def sharding_of(trainer: Any) -> str | None:
     return next((name for name in _SHARDED if is_a(trainer.strategy, name)), None)
 
 
-def why_not_data(fetcher: Any) -> str | None:
+def why_not_data(fetcher: Any) -> Obstacle | None:
     """Return why recovery in place does not support the training loaders, or None. They must already exist."""
     combined = fetcher.combined_loader
     if is_a(fetcher, "_DataLoaderIterDataFetcher"):
-        return "its training_step fetches batches itself (dataloader_iter)"
+        return Unsupported.DATALOADER_ITER()
     for loader in combined.flattened:
-        if reason := why_not_trackable(loader):
-            return reason
+        if obstacle := why_not_trackable(loader):
+            return obstacle
     if combined._mode != "min_size" and len(combined.flattened) > 1:
         lengths = {length_of(loader) for loader in combined.flattened}
         if len(lengths) > 1 or None in lengths:
-            return f"it combines loaders of different lengths ({combined._mode}); use the mode min_size"
+            return Unsupported.UNEVEN_LOADERS(mode=combined._mode)
     return None
 
 

@@ -70,8 +70,8 @@ class Data:
         if fetcher is not self._trainer.fit_loop._data_fetcher:
             return
         if fetcher.combined_loader is not self._taken_over:
-            if reason := why_not_data(fetcher):
-                controller.fall_back(reason)
+            if obstacle := why_not_data(fetcher):
+                controller.fall_back(obstacle)
                 return
             self._taken_over = fetcher.combined_loader
             loaders = self.loaders("training")

@@ -12,6 +12,7 @@ from contextlib import ExitStack
 from functools import partial
 from typing import Any, NamedTuple
 
+from distroml.model.layout.obstacles import Unsupported
 from distroml.runtime.script.inside import controller
 from distroml.runtime.script.inside.fronts.frameworks.lightning.checkpoints import step_of
 from distroml.runtime.script.inside.fronts.frameworks.lightning.coverage import (
@@ -72,9 +73,9 @@ class _Fit:
             controller.observe_framework("Lightning", partial(step_of, call["ckpt_path"]))
         is_covered = trainer.world_size > 1 or (is_fit and controller.rolls_back())
         if is_fit and self._has_begun:
-            controller.fall_back("it calls fit() a second time")
-        elif is_covered and (reason := why_not_trainer(trainer)):
-            controller.fall_back(reason)
+            controller.fall_back(Unsupported.SECOND_FIT())
+        elif is_covered and (obstacle := why_not_trainer(trainer)):
+            controller.fall_back(obstacle)
         elif strategy := sharding_of(trainer):
             controller.observe_sharding(strategy)
         self._has_begun |= is_fit

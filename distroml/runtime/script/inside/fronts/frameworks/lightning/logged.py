@@ -9,6 +9,7 @@ import copy
 from pkgutil import resolve_name
 from typing import Any
 
+from distroml.model.layout.obstacles import NotResumed
 from distroml.runtime.script.inside import controller
 from distroml.runtime.script.inside.probing import Need
 
@@ -69,6 +70,4 @@ class Logged:
         try:
             return self._trainer.lightning_module.get_submodule(meta.metric_attribute)
         except AttributeError:
-            controller.restart(
-                f"the metric that is logged as '{meta.name}' is no submodule of a new LightningModule"
-            )
+            controller.restart(NotResumed.FOREIGN_METRIC(name=meta.name))

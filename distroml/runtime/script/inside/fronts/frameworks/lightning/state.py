@@ -78,7 +78,7 @@ class FitState:
             try:
                 self._variables.load_state_dict(state["variables"])
             except NotCarried as error:
-                controller.restart(str(error))
+                controller.restart(error.obstacle)
         for name, part in self._parts.items():
             part.load_state_dict(state[name])
 

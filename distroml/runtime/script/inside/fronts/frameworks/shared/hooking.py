@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
+from distroml.model.layout.obstacles import Obstacle, Unsupported
 from distroml.runtime.script.inside import controller
 from distroml.runtime.script.inside.injected.hooks.table import IN_PLACE
 from distroml.runtime.script.inside.probing import Need, release_of
@@ -68,14 +69,14 @@ def install_hooks(hooks: Mapping[Need, Hook]) -> None:
         IN_PLACE.steer(*need.place(), functools.partial(_run, need.target, hook))
 
 
-def fall_back_in(target: str, reason: str) -> None:
+def fall_back_in(target: str, obstacle: Obstacle) -> None:
     """Make any call of the function ``target`` disable recovery in place. Do nothing if it does not exist.
 
     Importing a framework must not disable it, because the script may train with another one.
     """
 
     def fall_back(call: Call) -> None:
-        controller.fall_back(reason)
+        controller.fall_back(obstacle)
         call()
 
     if not (need := Need(target)).missing():
@@ -111,5 +112,7 @@ def _run(
 
 def _fall_back(target: str, error: Exception) -> None:
     controller.fall_back(
-        f"the support for {target.partition(':')[2]} does not fit {release_of(target)} ({type(error).__name__}: {error})"
+        Unsupported.HOOK_FAILED(
+            function=target.partition(":")[2], release=release_of(target), error=error
+        )
     )

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from types import FrameType
 from typing import Any
 
+from distroml.model.layout.obstacles import Unsupported
 from distroml.runtime.script.inside import controller
 from distroml.runtime.script.inside.fronts.frameworks.shared.hooking import (
     Call,
@@ -65,7 +66,7 @@ class _Training:
     def _prepare(self) -> None:
         trainer = self._trainer
         if getattr(getattr(trainer, "ft_manager", None), "enabled", False):
-            controller.fall_back("it recovers with torchft")
+            controller.fall_back(Unsupported.TORCHFT())
             return
         own = {
             "trainer": controller.Accessors(trainer.state_dict, trainer.load_state_dict),

@@ -1,7 +1,4 @@
-"""Checks for Hugging Face Trainer features that recovery in place does not support.
-
-Each ``why_not`` function returns the reason as a clause for the job's log, or None.
-"""
+"""Checks for Hugging Face Trainer features that recovery in place does not support."""
 
 from __future__ import annotations
 
@@ -12,6 +9,7 @@ from typing import Any
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
+from distroml.model.layout.obstacles import Obstacle, Unsupported
 from distroml.runtime.script.inside.state.loaders.prepared import why_not_resumable
 from distroml.runtime.training.state.values.variables.user_code import is_user_code
 
@@ -38,37 +36,37 @@ _ROLLOUTS = ("rollout_func", "environment_factories", "environments", "tools")
 """Attributes through which generation acts on things outside of the process."""
 
 
-def why_not_arguments(args: Any) -> str | None:
+def why_not_arguments(args: Any) -> Obstacle | None:
     """Return why recovery in place does not support the training arguments, or None.
 
     This can be called before the process group exists.
     """
-    reasons = {
-        "auto_find_batch_size": "auto_find_batch_size is not covered",
-        "precompute_ref_log_probs": "precompute_ref_log_probs is not covered: its cache changes what the ranks exchange",
-    }
-    return next((reason for name, reason in reasons.items() if getattr(args, name, None)), None)
+    if getattr(args, "auto_find_batch_size", None):
+        return Unsupported.AUTO_BATCH_SIZE()
+    return (
+        Unsupported.CACHED_REFERENCE() if getattr(args, "precompute_ref_log_probs", None) else None
+    )
 
 
-def why_not_trainer(trainer: Any, loop: Mapping[str, object], trial: object) -> str | None:
+def why_not_trainer(trainer: Any, loop: Mapping[str, object], trial: object) -> Obstacle | None:
     """Return why recovery in place does not support the trainer, or None. This runs when ``train`` is called.
 
     Args:
         loop: the Trainer's own loop methods by name, which a subclass must not override.
         trial: the hyperparameter search trial passed to ``train``, if any.
     """
-    if reason := _why_not_generating(trainer):
-        return reason
+    if obstacle := _why_not_generating(trainer):
+        return obstacle
     for name, method in loop.items():
         own = inspect.getattr_static(trainer, name)
         if own is not method and (getattr(own, "__module__", ""), name) not in _FORWARDING:
-            return f"{type(trainer).__name__} replaces {name}, which is part of the Trainer's loop"
+            return Unsupported.OWN_LOOP_METHOD(trainer=type(trainer).__name__, method=name)
     if trial is not None:
-        return "a search for hyperparameters is not covered"
+        return Unsupported.HYPERPARAMETER_SEARCH()
     return why_not_arguments(trainer.args)
 
 
-def _why_not_generating(trainer: Any) -> str | None:
+def _why_not_generating(trainer: Any) -> Obstacle | None:
     """Return why a TRL trainer that generates text is unsupported, or None.
 
     A newcomer must regenerate the lost rank's completions, which works if they depend only on the weights and torch's
@@ -79,38 +77,35 @@ def _why_not_generating(trainer: Any) -> str | None:
         return None
     name = of_trl[0].__name__
     if of_trl[0].__module__ not in _COVERED_GENERATING:
-        return f"TRL's {name} generates text while it trains, which is not covered"
+        return Unsupported.GENERATES_TEXT(trainer=name)
     used = [option for option in _ENGINES if getattr(trainer.args, option, None)]
     used += [attribute for attribute in _ROLLOUTS if getattr(trainer, attribute, None)]
-    if obstacle := used[0] if used else sharding_of(trainer):
-        return f"TRL's {name} generates text with {obstacle}, which is not covered"
+    if feature := used[0] if used else sharding_of(trainer):
+        return Unsupported.GENERATES_ELSEWHERE(trainer=name, feature=feature)
     return None
 
 
-def why_not_wrapped(model: nn.Module) -> str | None:
-    """Return a warning if the model is not wrapped in DDP, or None.
+def why_not_wrapped(model: nn.Module) -> Obstacle | None:
+    """Return an obstacle if the model is not wrapped in DDP, or None.
 
     Accelerate treats a model that has been evaluated as already prepared, and then silently omits DDP.
     """
     if any(isinstance(module, DistributedDataParallel) for module in model.modules()):
         return None
-    return (
-        "its model is not wrapped in DDP, so EACH RANK TRAINS ALONE, as it would under torchrun. "
-        "Transformers does that after an evaluate() or predict() before train(); use eval_on_start=True instead"
-    )
+    return Unsupported.NOT_IN_DDP()
 
 
-def why_not_prepared(optimizer: Any, loader: Any) -> str | None:
+def why_not_prepared(optimizer: Any, loader: Any) -> Obstacle | None:
     """Return why recovery in place does not support the prepared optimizer or loader, or None."""
-    if reason := why_not_resumable(loader):
-        return reason
+    if obstacle := why_not_resumable(loader):
+        return obstacle
     if not hasattr(loader, "base_dataloader"):
-        return "its loader was not prepared; have get_train_dataloader return self.accelerator.prepare(loader)"
+        return Unsupported.LOADER_NOT_PREPARED()
     # Optimizers of other libraries may have state beside their state_dict, or work in hooks.
     kind = type(getattr(optimizer, "optimizer", optimizer))
     if not (kind.__module__.startswith(_KNOWN_OPTIMIZERS) or is_user_code(kind.__module__)):
-        return (
-            f"its optimizer, {kind.__name__} of {kind.__module__.partition('.')[0]}, was not tried"
+        return Unsupported.UNKNOWN_OPTIMIZER(
+            optimizer=kind.__name__, package=kind.__module__.partition(".")[0]
         )
     return None
 

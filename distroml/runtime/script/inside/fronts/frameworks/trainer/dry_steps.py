@@ -9,6 +9,7 @@ from typing import Any
 
 from torch import nn
 
+from distroml.model.layout.obstacles import NotWarm
 from distroml.runtime.script.inside import controller, rehearsal
 from distroml.runtime.script.inside.patching import replaced
 from distroml.runtime.script.inside.state.capture.randomness import Randomness
@@ -29,6 +30,4 @@ def run(trainer: Any, model: nn.Module) -> None:
                 trainer.training_step(model, batch, item_count)
                 model.zero_grad()
     except Exception as error:  # the script's step may raise anything
-        rehearsal.refuse(
-            f"its training_step fails without its callbacks and the other ranks ({type(error).__name__}: {error})"
-        )
+        rehearsal.refuse(NotWarm.DRY_STEP_FAILED(error=error))

@@ -7,6 +7,7 @@ import inspect
 
 from transformers.trainer import Trainer
 
+from distroml.model.layout.obstacles import Unsupported
 from distroml.runtime.script.inside import controller
 from distroml.runtime.script.inside.fronts.frameworks.shared.hooking import (
     Call,
@@ -52,9 +53,9 @@ class Hooks:
         }
         for need, method in self._kind.HOOKS.items():
             hooks[need] = functools.partial(self._in_training, need, method)
-        if reason := why_unfit([*hooks, *saves.needs()]):
-            fall_back_in(POST_INIT.target, reason)
-            fall_back_in(_TRAIN.target, reason)
+        if obstacle := why_unfit([*hooks, *saves.needs()]):
+            fall_back_in(POST_INIT.target, obstacle)
+            fall_back_in(_TRAIN.target, obstacle)
             return
         persistent.install()
         install_hooks(hooks)
@@ -75,17 +76,15 @@ class Hooks:
 
         Falling back at this point leaves the ranks with torch's own group.
         """
-        if reason := coverage.why_not_arguments(call.instance):
-            controller.fall_back(reason)
+        if obstacle := coverage.why_not_arguments(call.instance):
+            controller.fall_back(obstacle)
         call()
 
     def _train(self, call: Call) -> None:
         if self._has_trained:
-            controller.fall_back(
-                "only the script's first train() is covered, and a second one begins"
-            )
-        elif reason := coverage.why_not_trainer(call.instance, self._methods, call["trial"]):
-            controller.fall_back(reason)
+            controller.fall_back(Unsupported.SECOND_TRAIN())
+        elif obstacle := coverage.why_not_trainer(call.instance, self._methods, call["trial"]):
+            controller.fall_back(obstacle)
         elif split := coverage.sharding_of(call.instance):
             controller.observe_sharding(split)
         self._has_trained = True
@@ -117,7 +116,7 @@ class Hooks:
                 try:
                     self._persistent.add(loader, f"evaluation {name}")
                 except NotRepeatable as error:
-                    controller.restart(str(error))
+                    controller.restart(error.obstacle)
         call()
 
 

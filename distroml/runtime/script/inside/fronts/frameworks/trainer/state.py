@@ -11,6 +11,7 @@ from typing import Any
 
 from transformers.trainer_callback import TrainerState
 
+from distroml.model.layout.obstacles import NotResumed
 from distroml.runtime.script.inside import controller
 from distroml.runtime.script.inside.fronts.frameworks.shared.gradients import LeftGradients
 from distroml.runtime.script.inside.fronts.frameworks.trainer.history import History
@@ -82,12 +83,10 @@ class TrainerRankState:
     def load_state_dict(self, saved: dict[str, Any]) -> None:
         trainer, callbacks = self._trainer, self._callbacks()
         if edit.holds_new("gradient_accumulation_steps"):
-            raise NotCarried(
-                "the Trainer's place in its epoch depends on gradient_accumulation_steps"
-            )
+            raise NotCarried(NotResumed.ACCUMULATION_CHANGED())
         for name in saved["callbacks"]:
             if name not in callbacks:
-                controller.restart(f"the callback {name} was added during training")
+                controller.restart(NotResumed.LATE_CALLBACK(callback=name))
         # Restoring them from a checkpoint changes their order, and some remove themselves.
         trainer.callback_handler.callbacks[:] = [callbacks[name] for name in saved["callbacks"]]
         for name in saved["forwarded"]:
@@ -101,7 +100,7 @@ class TrainerRankState:
         try:
             self._variables.load_state_dict(saved["variables"])
         except NotCarried as error:
-            controller.restart(str(error))
+            controller.restart(error.obstacle)
 
     def _forwarded_methods(self) -> list[str]:
         """Return the model's methods that were copied to its DDP wrapper, as Sentence Transformers does in the first step."""

@@ -152,8 +152,8 @@ class Training:
         """Disable recovery in place unless the prepared model, optimizer and loader are supported."""
         optimizer = self.trainer.optimizer
         alone = None if controller.rolls_back() else coverage.why_not_wrapped(model)
-        if reason := alone or coverage.why_not_prepared(optimizer, loader):
-            controller.fall_back(reason)
+        if obstacle := alone or coverage.why_not_prepared(optimizer, loader):
+            controller.fall_back(obstacle)
             self.is_covered = False
 
     def _rehearse(self, model: torch.nn.Module) -> controller.ResumePoint:

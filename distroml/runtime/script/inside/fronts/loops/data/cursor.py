@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator, Sized
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
+from distroml.model.layout.obstacles import NotResumed
 from distroml.runtime.script.inside.fronts.loops.data import passes, wrappers
 from distroml.runtime.script.inside.fronts.loops.data.numbers import Alignment, Numbers, align
 from distroml.runtime.script.inside.fronts.loops.data.sources import SavedSource, Source
@@ -202,7 +203,7 @@ class Cursor:
                 break
             if self.count == 1 and place.numbers is None and _leader_of(item) != place.leader:
                 raise NotRepeatable(
-                    f"its loop begins at {_leader_of(item)} instead of {place.leader}"
+                    NotResumed.OTHER_FIRST_ITEM(item=_leader_of(item), expected=place.leader)
                 )
         self._replayed = iter(())
         for source in self._sources.values():
@@ -223,10 +224,10 @@ class Cursor:
         if not isinstance(self.iterable, Iterator):
             self._iterator = None
         elif self.count > place.taken:
-            raise NotRepeatable(f"{self.name} is past its saved item, and cannot go back")
+            raise NotRepeatable(NotResumed.PAST_SAVED_ITEM(loop=self.name))
         elif not self.count and self._iterator is not None:
             if place.numbers is None or (alignment := self.look_ahead(place, 0)) is None:
-                raise NotRepeatable(f"{self.name} no longer yields the saved numbers")
+                raise NotRepeatable(NotResumed.OTHER_NUMBERS(loop=self.name))
             self.jump(place, 0, alignment)
 
     def _take_over(self, place: Place) -> None:

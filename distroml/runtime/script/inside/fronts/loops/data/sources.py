@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from torch import Tensor
 
+from distroml.model.layout.obstacles import NotResumed
 from distroml.runtime.script.inside.fronts.loops.data.passes import Pass
 from distroml.runtime.script.inside.state.capture import pickling
 from distroml.runtime.script.inside.state.inventory.batches import length_of
@@ -119,9 +120,7 @@ class Source:
             NotRepeatable: an earlier loop has begun the pass.
         """
         if self._is_continued:
-            raise NotRepeatable(
-                "a loop goes on with a loader's iterator that an earlier loop has begun"
-            )
+            raise NotRepeatable(NotResumed.SHARED_ITERATOR())
         now = self.tracker.state_dict() if skips else None
         draws = list(self._draws)[-self._held :] if skips and not self._is_direct else []
         return SavedSource(self._opening, self._earlier, self._held, draws, now, self.length)

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
+from distroml.model.layout.obstacles import NotWarm, Obstacle
 from distroml.runtime.script.inside.fronts.loops.data.cursor import END
 from distroml.runtime.script.inside.fronts.loops.loop import Loop
 
@@ -21,12 +22,12 @@ def next_item(loop: Loop, *, wants_step: bool) -> Any:
     return END
 
 
-def why_not_back(loops: Iterable[Loop]) -> str:
-    """Return why these loops could not return to an earlier step in this process, or an empty string."""
+def why_not_back(loops: Iterable[Loop]) -> Obstacle | None:
+    """Return why these loops could not return to an earlier step in this process, or None."""
     for cursor in (loop.cursor for loop in loops):
         if cursor.count and not cursor.can_go_back:
-            return f"{cursor.name} cannot go back to an earlier item"
-    return ""
+            return NotWarm.ONE_WAY_LOOP(loop=cursor.name)
+    return None
 
 
 def rewind(outermost: Loop, others: Iterable[Loop]) -> None:

@@ -5,8 +5,9 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, Final
+from typing import Any
 
+from distroml.model.layout.obstacles import NotResumed, Obstacle, one_of
 from distroml.runtime.script.inside.fronts.loops.data.cursor import END, Place
 from distroml.runtime.script.inside.fronts.loops.loop import Loop, Position, SavedLoop
 from distroml.runtime.script.inside.fronts.loops.sites import Site
@@ -17,15 +18,13 @@ from distroml.runtime.script.inside.state.edits import edit
 from distroml.runtime.script.inside.state.inventory.objects import ScriptObjects
 from distroml.runtime.script.inside.state.loaders.batches import NotRepeatable
 
-OUTDATED: Final = "is older than the script's own save"
-ANOTHER_ROUND: Final = "is from another round of a loop that distroml.epochs does not wrap"
-
 
 class FastForward:
     """The fast-forward of a restarted script to ``position``. It enters the outer loops at their saved items, and then loads the snapshot."""
 
     def __init__(self, training: Training, position: Position) -> None:
-        self._training, self.position = training, position
+        assert training.label is not None
+        self._training, self.position, self.step = training, position, training.label.step
         self.entered: list[Loop] = []
         """The outer loops that are at their saved items."""
         self._has_jumped = False
@@ -47,23 +46,23 @@ class FastForward:
             and edit.is_same_site(self.goal.lines, loop.site.lines)
         )
 
-    def align(self, loop: Loop, site: Site) -> str:
+    def align(self, loop: Loop, site: Site) -> Obstacle | None:
         """Skip ahead if the loop is over numbers. Return why the snapshot does not belong to this loop, if any rank finds so."""
         self._training.check_settings()
-        place, reason, alignment = self.goal.place, "", None
+        place, obstacle, alignment = self.goal.place, None, None
         count = place.taken - (not self.is_at_last)
         if loop.rounds != self.goal.rounds:
-            reason = ANOTHER_ROUND
+            obstacle = NotResumed.ANOTHER_ROUND(step=self.step)
         elif place.numbers is not None and not loop.cursor.count:
             if (alignment := loop.cursor.look_ahead(place, count)) is None:
-                reason = f"is not among the items of the loop at {site.place}"
+                obstacle = NotResumed.NOT_AMONG_ITEMS(step=self.step, place=site.place)
             elif alignment.missing and self._training.notes.is_outdated:
-                reason = OUTDATED
-        reason = self._training.agree(reason, max)
-        self._has_jumped = alignment is not None and not reason
-        if alignment is not None and not reason:
+                obstacle = NotResumed.OUTDATED(step=self.step)
+        obstacle = self._training.agree(obstacle, one_of)
+        self._has_jumped = alignment is not None and not obstacle
+        if alignment is not None and not obstacle:
             loop.cursor.jump(place, count, alignment)
-        return reason
+        return obstacle
 
     def enter(self, loop: Loop, objects: ScriptObjects) -> Any:
         """Return the saved item of an outer loop, with the state in which the script began that round.
@@ -89,7 +88,7 @@ class FastForward:
         if loop.cursor.is_condition(saved.place):
             item = next(iter(loop.cursor.iterable), END)
         if item is END or (differs and loop.cursor.length != saved.place.length):
-            raise NotRepeatable("its outer loop has other items than before")
+            raise NotRepeatable(NotResumed.OTHER_EPOCHS())
         loop.start = objects.variables.revised(saved.start)
         self.entered.append(loop)
         return item
@@ -131,7 +130,11 @@ class FastForward:
         with _muted(), verifier.tolerating():
             item, differs = cursor.replay(place)
         if differs:
-            verifier.differs(f"item {place.taken} of {cursor.name}{' is missing' * (item is END)}")
+            verifier.differs(
+                NotResumed.OTHER_ITEM(
+                    number=place.taken, loop=cursor.name, missing=" is missing" * (item is END)
+                )
+            )
         if item is not END and not loop.is_epochs:
             verifier.fetched_again(cursor.name, cursor.count, item)
         return item, differs

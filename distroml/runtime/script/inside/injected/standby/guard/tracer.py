@@ -20,10 +20,10 @@ if TYPE_CHECKING:
 
 HELD_POLL_MS = 200
 MAX_REASON_CHARACTERS, MAX_NOTED, MAX_CLAIMED = 300, 10_000, 100_000
-_ADVICE = {
-    policy.CHANGES: " in native code or another program, which cannot be held back",
-    policy.MAPS: "; if it only reads, open it with mode 'r'",
-    policy.LOCKS: ", which could block the running ranks",
+_OBSTACLES = {
+    policy.CHANGES: "native-write",
+    policy.MAPS: "native-map",
+    policy.LOCKS: "native-lock",
 }
 _OF_THE_KERNEL = ("/proc/", "/sys/", "/dev/")
 _STOPPING = (_signal.SIGSTOP, _signal.SIGTSTP, _signal.SIGTTIN, _signal.SIGTTOU)
@@ -177,7 +177,7 @@ class Tracer:
                     decoding.UNLOCK if name == "flock" else decoding.GET_SIGNAL
                 )
             elif action == policy.STOP and not self._is_excused(thread, effect):
-                self._stop(thread, reason, _ADVICE.get(effect.kind, ""))
+                self._stop(thread, reason, effect.kind)
 
     def _is_excused(self, thread: kernel.Thread, effect: policy.Effect) -> bool:
         if effect.kind == policy.REPLACES:
@@ -201,15 +201,15 @@ class Tracer:
         ):
             return
         if len(self._noted) >= MAX_NOTED:
-            self._stop(thread, f"reads more than {MAX_NOTED} files", "")
+            self._stop(thread, f"reads more than {MAX_NOTED} files", policy.READS)
         self._noted.add(path)
         notes.add(self._settings["notes"], path)
 
-    def _stop(self, thread: kernel.Thread, reason: str, advice: str) -> NoReturn:
+    def _stop(self, thread: kernel.Thread, reason: str, kind: str) -> NoReturn:
         """Keep a call from happening: end a rehearsal, and hold a standby process until its worker replaces it."""
         reason = reason[:MAX_REASON_CHARACTERS]
         if self._scope.role != policy.STANDBY:
-            self._tell("Refuses", f"the script {reason}{advice}")
+            self._tell("Refuses", (_OBSTACLES.get(kind, "native-effect"), {"action": reason}))
             os._exit(0)
         is_of_main = thread.tid == self._root or thread.pid != self._root
         self._tell("Held", reason, self._preload if is_of_main else "")
@@ -224,7 +224,7 @@ class Tracer:
             self.detach()
         os._exit(0)
 
-    def _tell(self, *message: str) -> None:
+    def _tell(self, *message: object) -> None:
         """Send a message to the worker, and ring its bell."""
         import json
 

@@ -14,6 +14,7 @@ from typing import NamedTuple
 from weakref import WeakSet
 
 from ... import streams
+from ...line import obstacle
 from ...workdir import open_files
 from ...workdir.undo.versions import MAX_COPIED_BYTES
 from ..guard.places import SHARED_MEMORY
@@ -153,7 +154,7 @@ class Muted:
                     self._originals[identity_of(nameless)] = os.dup(original)
                     point(item.number, nameless)
             if identity_of(item.number) == item.identity:
-                self._stay.refuse(f"the writes to {item.place} cannot be held back")
+                self._stay.refuse(obstacle("open-output", path=item.place))
 
     def bound_held(self) -> None:
         """Keep the files small that take the output of a rehearsal, whose last traceback the worker reads."""

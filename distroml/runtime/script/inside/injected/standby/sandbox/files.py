@@ -11,6 +11,7 @@ import stat
 import sys
 
 from ... import callers
+from ...line import obstacle
 from ...workdir import open_files
 from ...workdir.events import WRITING
 from ...workdir.undo.versions import MAX_COPIED_BYTES
@@ -80,8 +81,8 @@ class Files:
             if error.filename2 is not None and len(arguments) > 1:
                 error.filename2 = os.fspath(arguments[1])
             raise
-        except CannotDivert as reason:
-            self._stay.refuse(str(reason))
+        except CannotDivert as error:
+            self._stay.refuse(error.args[0])
 
     def resolve(self, given: Any, directory: int | None = None, *, follows: bool = True) -> str:
         """Return the seen path of what the script has named, also in a dated folder that a recovery has merged."""
@@ -116,7 +117,7 @@ class Files:
         if not is_baton and self._passes(path, is_new=bool(flags & os.O_EXCL)):
             return path
         if path.startswith(("/proc/", "/sys/")):
-            raise CannotDivert(f"the script changes the system's setting {path}")
+            raise CannotDivert(obstacle("system-setting", path=path))
         stay.writing_threads.add(_thread.get_ident())
         return stay.shadow.writable(path, flags)
 

@@ -12,6 +12,7 @@ import threading
 from ... import callers, line, streams
 from ...hooks.table import REHEARSAL
 from ...in_place import log_queues
+from ...line import obstacle
 from ...workdir import events
 from ..guard import policy
 from ..guard.link import NoGuard
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
     from typing import Any, NoReturn
 
     from ...hooks.imports import Imports
+    from ...line import Named
     from .descriptors import Descriptor
 
 
@@ -40,7 +42,7 @@ class Sandbox:
 
     Args:
         directory: the program directory.
-        refuse: ends the process before an effect that cannot be held back. It gets "reason; advice".
+        refuse: ends the process before an effect that cannot be held back.
         is_saving: returns whether a thread is writing a save in the background.
     """
 
@@ -48,7 +50,7 @@ class Sandbox:
         self,
         directory: str,
         imports: Imports,
-        refuse: Callable[[str], NoReturn],
+        refuse: Callable[[Named], NoReturn],
         is_saving: Callable[[], bool] = bool,
     ) -> None:
         self._directory, self._imports = os.path.realpath(directory), imports
@@ -112,7 +114,7 @@ class Sandbox:
                 else:
                     stay.guard.attach(policy.REHEARSAL, gate=gate, has_input=has_input)
             except NoGuard as reason:
-                stay.refuse(f"nothing could keep it from changing the run's files, since {reason}")
+                stay.refuse(obstacle("no-guard", cause=reason))
 
     def join(self) -> None:
         """Enter the sandbox of the process that has spawned this one, and leave it with that process."""
@@ -137,9 +139,7 @@ class Sandbox:
             for item in descriptors.descriptors():
                 # The script would believe such a lock to be real after the release.
                 if stay.shadow.holds(item.place) and descriptors.locks_of(item.number):
-                    stay.refuse(
-                        f"the script keeps a lock on {stay.shadow.seen(item.place)} while it trains"
-                    )
+                    stay.refuse(obstacle("kept-lock", path=stay.shadow.seen(item.place)))
             if not stay.shadow.is_empty:
                 self._flush(self._diverted())
             self._setup = release.Setup(stay.shadow)
@@ -155,7 +155,7 @@ class Sandbox:
             return
         self.begin_steps()
         if self._handovers is not None and not self._handovers.wait():
-            stay.refuse(f"a thread has worked on a discarded step for more than {MAX_WAIT_S:.0f} s")
+            stay.refuse(obstacle("busy-thread", seconds=round(MAX_WAIT_S)))
         log_queues.Queues().drain()
         event_files = list(log_queues.event_files())
         with stay.lock:
@@ -180,11 +180,11 @@ class Sandbox:
             self._install_hooks()
             self._obstacles = Obstacles(self._stay, self._imports)
 
-    def obstacle(self) -> str:
-        """Return why ``enter`` could not hold back the effects of this rank's step, or an empty string."""
+    def obstacle(self) -> Named | None:
+        """Return why ``enter`` could not hold back the effects of this rank's step, or None."""
         self.watch()
         assert self._obstacles is not None
-        return "" if self._stay.is_active else self._obstacles.find()
+        return None if self._stay.is_active else self._obstacles.find()
 
     def _install_hooks(self) -> None:
         """Prepare the hooks on libraries, and install that on forks, which cannot be removed."""
@@ -278,7 +278,7 @@ class Sandbox:
         try:
             yield
         except OSError as error:
-            self._stay.refuse(f"the sandbox for its files could not be {verb}: {error}")
+            self._stay.refuse(obstacle("sandbox-failed", verb=verb, error=error))
 
     # --- child processes ---------------------------------------------------------------------------------------
 

@@ -12,6 +12,7 @@ import os
 import posix
 import stat
 
+from ...line import obstacle
 from ...workdir.undo.versions import MAX_COPIED_BYTES
 
 TYPE_CHECKING = False
@@ -29,7 +30,7 @@ _MAGIC = ("/proc", "/dev/fd", "/dev/stdin", "/dev/stdout", "/dev/stderr")
 
 
 class CannotDivert(Exception):
-    """An operation that the shadow cannot take. Its message is "reason; advice"."""
+    """An operation that the shadow cannot take. Its argument is the obstacle."""
 
 
 class Marks:
@@ -138,15 +139,13 @@ class Shadow:
         if stat.S_ISDIR(mode):
             raise failure(errno.EISDIR)
         if not stat.S_ISREG(mode):
-            raise CannotDivert(f"the script writes to {path}, which is a device or a pipe")
+            raise CannotDivert(obstacle("device-or-pipe", path=path))
         if not posix.access(place, os.W_OK):
             raise failure(errno.EACCES)
         status = posix.stat(place)
         is_large = status.st_size > MAX_COPIED_BYTES
         if is_large and not flags & (os.O_TRUNC | os.O_APPEND):
-            raise CannotDivert(
-                f"the script opens the large file {path} for changes; if it only reads, open it with mode 'r'"
-            )
+            raise CannotDivert(obstacle("large-file", path=path))
         make_folders(os.path.dirname(own))
         remove_tree(own)
         if flags & os.O_TRUNC or is_large:  # a long log keeps only its size
@@ -188,7 +187,7 @@ class Shadow:
             raise failure(errno.EINVAL)
         for count, _ in enumerate(self._take(source)):
             if count > MAX_RENAMED:
-                raise CannotDivert(f"the script renames {source}, which has very many files")
+                raise CannotDivert(obstacle("large-folder", path=source))
         self.remove(target)
         posix.rename(self.files + source, self.files + target)
         self.remove(source)

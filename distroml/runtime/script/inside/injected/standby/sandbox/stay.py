@@ -9,6 +9,7 @@ import sys
 from ... import callers
 from ...hooks.table import REHEARSAL
 from ...hooks.wrappers import Builtin
+from ...line import obstacle
 from ..guard.link import Guard
 from ..patches import Patches
 from .shadow import Marks, Shadow
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
     from typing import Any, NoReturn
 
     from ...hooks.imports import Imports
+    from ...line import Named
     from ..guard.places import Places
 
     Function = Callable[..., Any]
@@ -29,7 +31,7 @@ MAX_SHADOW_BYTES = 2**30
 class Stay:
     """The state of one process's present or last stay in the sandbox."""
 
-    def __init__(self, directory: str, refuse: Callable[[str], NoReturn]) -> None:
+    def __init__(self, directory: str, refuse: Callable[[Named], NoReturn]) -> None:
         self.guard, self.refuse = Guard(directory), refuse
         self._program = os.path.join(directory, "")
         self.lock = _thread.RLock()
@@ -60,12 +62,10 @@ class Stay:
         """Count bytes that the shadow takes, and refuse beyond its limit."""
         self._written_bytes += size_bytes
         if self._written_bytes > MAX_SHADOW_BYTES:
-            amount = f"more than {MAX_SHADOW_BYTES >> 20} MiB"
-            self.refuse(
-                f"the script's steps write {amount} besides their saves"
-                if self.is_discarding
-                else f"the script's setup writes {amount}; let it skip the files that are already there"
-            )
+            mib = MAX_SHADOW_BYTES >> 20
+            if self.is_discarding:
+                self.refuse(obstacle("steps-write-much", mib=mib))
+            self.refuse(obstacle("setup-writes-much", mib=mib))
 
     def holds(self) -> bool:
         """Return whether the calling thread's effects are held back. While the process enters or leaves, this waits."""

@@ -14,6 +14,7 @@ import shutil
 from weakref import ref
 
 from ... import callers
+from ...line import obstacle
 from ...workdir import events
 from .. import natives
 from .files import is_path
@@ -186,9 +187,7 @@ class Writers:
         if not is_path(path := _argument(where, given, named)):
             return write(*given, **named)
         if "://" in os.fsdecode(path):
-            self._stay.refuse(
-                f"the script writes to {os.fsdecode(path)}, which is not a local file"
-            )
+            self._stay.refuse(obstacle("remote-file", url=os.fsdecode(path)))
         return _call_with(write, where, self._writable(path), given, named)
 
     def _take_baton(self, try_acquire: Function, baton: Any, /) -> bool:

@@ -6,6 +6,8 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
+from distroml.model.layout.obstacles import Obstacle, one_of
+
 
 class Comparison(Struct, array_like=True):
     """What all ranks must learn from the notes that some of them send with a collective."""
@@ -29,7 +31,8 @@ class Header(Struct, array_like=True):
 
     signatures: list[dict[str, int]]
     """The signatures of the next collective and of those that all could batch with it, each with its first rank."""
-    falls_back: str
+    obstacle: Obstacle | None
+    """Why one of the ranks has disabled recovery in place."""
     all_have_digests: bool
     comparison: Comparison | None
     inline: list[bytes] | None
@@ -62,7 +65,7 @@ def merged(headers: Sequence[Header]) -> Header:
         inline = None if inline is None or header.inline is None else inline + header.inline
     return Header(
         signatures,
-        max(header.falls_back for header in headers),
+        one_of(header.obstacle for header in headers),
         all(header.all_have_digests for header in headers),
         compared([header.comparison for header in headers]),
         inline,

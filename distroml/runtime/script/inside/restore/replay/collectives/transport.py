@@ -19,6 +19,7 @@ from torch import Tensor
 
 from distroml.common.decoders import MsgpackDecoder, decode_msgpack
 from distroml.errors import DistroMLError
+from distroml.model.layout.obstacles import NoReplay, Obstacle
 from distroml.runtime.script.inside.restore.replay.collectives.connecting import (
     connect,
     disconnect,
@@ -96,13 +97,13 @@ class Transport:
     def exchange(
         self,
         operations: Sequence[Operation],
-        falls_back: str,
+        obstacle: Obstacle | None,
         memory: Tensor | None,
         keep: Keep | None = None,
-    ) -> tuple[list[Entry], str]:
+    ) -> tuple[list[Entry], Obstacle | None]:
         """Execute as many of ``operations`` as are ready on all ranks.
 
-        Return their journal entries, and the reason why any rank has disabled recovery in place (or an empty string).
+        Return their journal entries, and why any rank has disabled recovery in place, if one has.
         There are no entries if only some ranks were in an internal collective; the others must then repeat theirs.
 
         Args:
@@ -120,7 +121,7 @@ class Transport:
         digests = [operation.digest(self._rank) for operation in operations]
         own = Header(
             [{operation.signature: self._rank} for operation in operations],
-            falls_back,
+            obstacle,
             bool(digests[0]),
             first.comparison,
             self._inline(first),
@@ -129,7 +130,7 @@ class Transport:
         header = self._announce(own, first, Backup(digests, first.notes), keep)
         for operation, by_signature in zip(operations, header.signatures, strict=False):
             if len(by_signature) > 1:
-                return [], self._why_apart(operation.signature, by_signature, header.falls_back)
+                return [], self._why_apart(operation.signature, by_signature, header.obstacle)
         if not first.sent.is_cpu:
             results = self._on_devices(operations[: len(header.signatures)])
         elif header.inline is None:
@@ -147,7 +148,7 @@ class Transport:
             )
             for index, result in enumerate(results)
         ]
-        return entries, header.falls_back
+        return entries, header.obstacle
 
     def disconnect_devices(self) -> None:
         """Close the generation's group if it has connected GPUs, and wait for its kernels to finish."""
@@ -206,17 +207,19 @@ class Transport:
         backups = {primary: decode_msgpack(data, type=Backup) for primary, data in arrived}
         return {self._rank: own, **backups}
 
-    def _why_apart(self, own: str, signatures: Mapping[str, int], reason: str) -> str:
-        """Handle ranks that are in different collectives: return a reason to disable recovery in place, or raise.
+    def _why_apart(
+        self, own: str, signatures: Mapping[str, int], obstacle: Obstacle | None
+    ) -> Obstacle:
+        """Handle ranks that are in different collectives: return an obstacle to recovery in place, or raise.
 
-        A reason is returned for mismatches that involve an internal collective, which are not the script's fault.
+        An obstacle is returned for mismatches that involve an internal collective, which are not the script's fault.
         ``signatures`` has the first rank at each collective, and ``own`` is this rank's.
         """
-        if Kind.EXIT.value in signatures and not reason:
+        if Kind.EXIT.value in signatures and not obstacle:
             if own != Kind.EXIT.value:  # the rank that exited reports the cause
                 raise self.group.break_off(own, "connection closed by peer, whose script has ended")
         elif any(kind.value in signatures for kind in OURS):
-            return reason or "its ranks do not begin their steps together"
+            return obstacle or NoReplay.STEPS_BEGIN_APART()
         at, other = min((at, other) for other, at in signatures.items() if other != own)
         raise DistroMLError(
             f"Rank {self.group.rank} is at {own} while rank {self.peers.group.ranks[at]} is at {other}. All ranks of a "

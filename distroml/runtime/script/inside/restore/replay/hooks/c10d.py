@@ -12,6 +12,7 @@ from typing import Any
 import torch.distributed as c10d
 from torch.distributed import constants, device_mesh, distributed_c10d
 
+from distroml.model.layout.obstacles import NoReplay, Obstacle
 from distroml.runtime.control.relay_wire import ADDRESS_VARIABLE
 from distroml.runtime.script.inside.groups import hooks as group_hooks
 from distroml.runtime.script.inside.groups.detachable.link import link
@@ -45,13 +46,13 @@ def install() -> None:
 
 def _init_process_group(init: Callable[..., None], /, *arguments: Any, **named: Any) -> None:
     options = arguments_of(init, *arguments, **named)
-    if session.member is None and not session.reason:
+    if session.member is None and not session.obstacle:
         address = os.environ.get(ADDRESS_VARIABLE, "")  # a standby process waits here
         if (recording := Recording.of_this_process()) and recording.opening is not None:
             _is_first_to_meet()  # so that no later program is
             session.rehearse(recording)
-        elif reason := _why_not(address, options):
-            session.fall_back(reason)
+        elif obstacle := _why_not(address, options):
+            session.fall_back(obstacle)
         else:
             session.connect(address, _timeout_of(options).total_seconds())
     if session.member is None or _is_another_world(*_place(options)):
@@ -98,26 +99,26 @@ def _is_another_world(rank: int, world_size: int) -> bool:
     if (rank, world_size) == (session.member.group.rank, session.member.group.world_size):
         return False
     if world_size > 1:
-        session.fall_back("it makes a second process group, with other ranks")
+        session.fall_back(NoReplay.SECOND_WORLD())
     return True
 
 
-def _why_not(address: str, options: dict[str, Any]) -> str:
+def _why_not(address: str, options: dict[str, Any]) -> Obstacle | None:
     rank, world_size = place_in_environment()
     if not address:
-        return "no worker has started it"
+        return NoReplay.NO_WORKER()
     has_launcher = is_under_torchrun()
     is_elsewhere = options["rank"] not in (-1, rank) or options["world_size"] not in (
         -1,
         world_size,
     )
     if has_launcher or is_elsewhere or multiprocessing.parent_process() is not None:
-        return "it starts or numbers its ranks by itself"
+        return NoReplay.OWN_RANKS()
     if world_size == 1:
-        return "it has only one rank, so none would survive"
+        return NoReplay.ONE_RANK()
     if str(options["backend"]).lower() in ("mpi", "fake"):
-        return f"the backend {options['backend']} is not covered"
-    return "" if _is_first_to_meet() else "it has several programs that make a process group"
+        return NoReplay.BACKEND(backend=options["backend"])
+    return None if _is_first_to_meet() else NoReplay.SEVERAL_PROGRAMS()
 
 
 def _is_first_to_meet() -> bool:

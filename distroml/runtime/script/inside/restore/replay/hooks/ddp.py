@@ -15,6 +15,7 @@ from torch.distributed import Reducer
 from torch.distributed.algorithms.join import Join
 from torch.nn.parallel import DistributedDataParallel
 
+from distroml.model.layout.obstacles import NoReplay
 from distroml.runtime.script.inside.injected.hooks.table import IN_PLACE
 from distroml.runtime.script.inside.restore.replay.hooks.gradients import GradientGroup
 from distroml.runtime.script.inside.restore.replay.hooks.group import WaitingGroup
@@ -97,10 +98,10 @@ def _refusing(what: str) -> Callable[..., Any]:
 
 
 def _join(enter: Callable[..., Any], join: Join) -> Any:
-    session.fall_back("ranks with uneven inputs (Join) are not covered")
+    session.fall_back(NoReplay.UNEVEN_INPUTS())
     return enter(join)
 
 
 def _give_up(group: WaitingGroup, what: str) -> None:
-    session.needs_plain(f"DDP with {what} is not covered")
+    session.needs_plain(NoReplay.DDP_OPTION(option=what))
     group.barrier().wait()  # notifies all ranks, so that the next collective is torch's own

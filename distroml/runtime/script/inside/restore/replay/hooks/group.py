@@ -10,6 +10,7 @@ import torch
 import torch.distributed as c10d
 from torch import Tensor
 
+from distroml.model.layout.obstacles import NoReplay
 from distroml.runtime.script.inside.groups.detachable.group import DetachableGroup
 from distroml.runtime.script.inside.groups.detachable.link import link
 from distroml.runtime.script.inside.groups.wrapper import Names
@@ -206,7 +207,7 @@ class WaitingGroup(DetachableGroup):
 
 def needs_plain_for(what: str) -> None:
     """Disable recovery in place because the script calls ``what``, which only torch's own groups can do."""
-    session.needs_plain(f"it uses {what} of torch.distributed, which is not covered")
+    session.needs_plain(NoReplay.UNCOVERED_CALL(function=what))
 
 
 def on_host(tensors: list[Tensor]) -> Tensor:

@@ -15,6 +15,7 @@ from typing import Any
 import torch.distributed as c10d
 from torch import Tensor
 
+from distroml.model.layout.obstacles import NoReplay
 from distroml.runtime.script.inside.restore.replay.collectives.operation import (
     Kind,
     Operation,
@@ -119,7 +120,7 @@ def _ours(options: dict[str, Any]) -> WaitingGroup | None:
     if not isinstance(group, WaitingGroup):
         return None
     if options.get("weights_only"):  # from torch 2.14 on; ours would unpickle anything
-        session.fall_back("collectives of objects with weights_only=True are not covered")
+        session.fall_back(NoReplay.WEIGHTS_ONLY())
         return None
     group.channel.drain()
     return None if group.channel.is_plain else group

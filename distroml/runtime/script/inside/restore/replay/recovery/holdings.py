@@ -7,6 +7,7 @@ from enum import Enum
 from functools import partial
 
 from distroml.errors import DistroMLError
+from distroml.model.layout.obstacles import GivenUp, Obstacle
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.script.inside.restore.replay.collectives.journal import (
     OPENING,
@@ -24,7 +25,6 @@ from distroml.runtime.script.inside.restore.replay.recovery.gpus import (
 )
 from distroml.runtime.script.inside.restore.replay.recovery.plan import (
     FORMAT,
-    TOO_EARLY,
     RankSummary,
     Resume,
 )
@@ -61,8 +61,8 @@ class Holdings:
         self.snapshots: dict[int, Snapshot] = {}
         self.boundary = OPENING
         """The last step boundary that the script passed, or the one at which a replacement process will resume."""
-        self.lack = TOO_EARLY
-        """The reason to report for a restart while there is no memory snapshot."""
+        self.lack = GivenUp.TOO_EARLY()
+        """The obstacle to a recovery while there is no memory snapshot."""
         self.tensors: Callable[[int], Tensors | None] = lambda boundary: None
         """A callback that returns the tensors of a step boundary's snapshot, or None if they are unavailable."""
         self.gpu = Gpu()
@@ -95,7 +95,7 @@ class Holdings:
             and boundary in entry.comparison.boundaries
         )
 
-    def standing(self, *, is_new: bool, obstacle: str) -> RankSummary:
+    def standing(self, *, is_new: bool, obstacle: Obstacle | None) -> RankSummary:
         """Return a summary of this rank's recovery data, from which the ranks plan a recovery."""
         held = self.custody.reaches()
         if is_new:  # after an interrupted transfer, only its records are complete

@@ -7,15 +7,14 @@ from typing import NamedTuple
 
 from msgspec import Struct, field
 
+from distroml.model.layout.obstacles import GivenUp, Obstacle, one_of
 from distroml.runtime.script.inside.restore.replay.collectives.journal import (
     OPENING,
     Reach,
     Section,
 )
 
-TOO_EARLY = "a rank was lost before the first step"
-CHANGED = "the script has just changed weights outside of its optimizer's step for the first time, so no rank has a copy"
-FORMAT = 5
+FORMAT = 6
 """The format version of memory snapshots and of the per-rank state that ranks exchange.
 
 Upgrading a running node can start newcomers among survivors of an older version.
@@ -44,8 +43,8 @@ class RankSummary(Struct, frozen=True, kw_only=True):
     """The last step boundary followed by a journaled gradient exchange, or None if there never was one."""
     results: tuple[tuple[Section, int], ...] = ()
     """The number of journal entries in each section."""
-    obstacle: str = ""
-    """The reason why this rank cannot recover in place, or an empty string."""
+    obstacle: Obstacle | None = field(default=None, name="cannot")
+    """Why this rank cannot recover in place. Up to format 5, a sentence had the name ``obstacle``."""
     format: int = 1
     has_changed: bool = False
     """Whether a snapshot is unusable because the script has modified its tensors."""
@@ -54,12 +53,6 @@ class RankSummary(Struct, frozen=True, kw_only=True):
     weights_bytes: int = 0
     keeps_state: bool = False
     """Whether the rank has a writer for its state. That of an older version has none."""
-
-
-class Restart(NamedTuple):
-    """The decision to restart all ranks from the script's own checkpoint."""
-
-    reason: str
 
 
 class Delivery(NamedTuple):
@@ -90,10 +83,10 @@ class Resume(NamedTuple):
     """For each rank, the ranks that hold its per-rank state up to ``reach``."""
 
 
-def plan(standings: Sequence[RankSummary]) -> Resume | Restart | None:
-    """Decide whether to recover in place or to restart. Return None if all ranks are new and start normally."""
-    if obstacle := max(standing.obstacle for standing in standings):
-        return Restart(obstacle)
+def plan(standings: Sequence[RankSummary]) -> Resume | Obstacle | None:
+    """Return how to recover in place, or why all ranks must restart. Return None if all ranks are new and start normally."""
+    if obstacle := one_of(standing.obstacle for standing in standings):
+        return obstacle
     if all(standing.is_new for standing in standings):
         return None
     floor = max(standing.kept_from for standing in standings)
@@ -102,29 +95,25 @@ def plan(standings: Sequence[RankSummary]) -> Resume | Restart | None:
         {boundary for standing in standings for boundary in standing.snapshots if boundary >= floor}
         & noted
     )
-    changed = CHANGED if any(standing.has_changed for standing in standings) else ""
+    changed = (
+        GivenUp.WEIGHTS_CHANGED() if any(standing.has_changed for standing in standings) else None
+    )
     if not boundaries and floor == OPENING:
-        return Restart(changed or TOO_EARLY)
+        return changed or GivenUp.TOO_EARLY()
     if not boundaries or any(
         not standing.is_new and standing.step_boundary < floor for standing in standings
     ):
-        return Restart(changed or "no rank has a complete snapshot with all results since")
+        return changed or GivenUp.NO_COMPLETE_STEP()
     # Only by repeating an exchange of gradients can a newcomer show that it computes what the lost rank did.
     if trained := [standing.trained for standing in standings if standing.trained is not None]:
         boundaries = [boundary for boundary in boundaries if boundary <= max(trained)]
         if not boundaries:
-            return Restart(
-                changed
-                or "no kept exchange of gradients could show that a new process computes the same"
-            )
+            return changed or GivenUp.UNVERIFIABLE()
     boundary = boundaries[-1] if trained else boundaries[0]
     reach = max(standing.reach for standing in standings)
     keepers = _keepers(standings, reach)
     if [] in keepers:
-        return Restart(
-            f"rank {keepers.index([])} was lost together with all ranks that held its random generators, buffers and "
-            "variables"
-        )
+        return GivenUp.HOLDERS_LOST(rank=keepers.index([]))
     holders = [rank for rank, standing in enumerate(standings) if boundary in standing.snapshots]
     source = max(holders, key=lambda rank: standings[rank].step_boundary)
     newcomers = [rank for rank, standing in enumerate(standings) if standing.is_new]

@@ -18,6 +18,7 @@ from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 
 from distroml.errors import DistroMLError
+from distroml.model.layout.obstacles import NoReplay, Obstacle
 from distroml.runtime.script.inside.restore.replay.snapshots.frozen import Frozen
 from distroml.runtime.script.inside.restore.replay.snapshots.replicas import (
     Replicas,
@@ -215,7 +216,7 @@ class Snapshots:
             if digest not in versions:
                 if need == "if there is room":
                     return None
-                raise DistroMLError(why_lost([name]))
+                raise DistroMLError(why_lost([name], self.replicas).reason)
             log = ByteLog.continuing(versions[digest], name, need)
             return pickling.tensor_from(bytearray(log.parts[0]), *tensor) if tensor else log
 
@@ -294,10 +295,13 @@ class Snapshots:
         }
 
 
-def why_lost(names: Sequence[str]) -> str:
-    """Return a message saying that the values in ``names`` are too large to replicate and exist on one rank only."""
-    more = " and more" if len(names) > 1 else ""
-    return f"a rank has values in {names[0]}{more} that no other rank has, and that are too large to be sent"
+def why_lost(names: Sequence[str], replicas: Replicas) -> Obstacle:
+    """Return the obstacle of the variables ``names``, which exist on one rank only and are too large to replicate."""
+    return NoReplay.LARGE_OWN_VALUES(
+        names=names[0] + " and more" * (len(names) > 1),
+        step_mib=replicas.step_room_bytes >> 20,
+        total_mib=replicas.total_room_bytes >> 20,
+    )
 
 
 def _packed_buffers(parts: ModelState) -> tuple[dict[str, Any], bytes]:

@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 
 import torch
 
+from distroml.model.layout.obstacles import Obstacle
 from distroml.runtime.script.inside import log
 from distroml.runtime.script.inside.restore.rollback.blobs.tensors import Captured, State
 from distroml.runtime.script.inside.restore.rollback.network.peers import Peers
@@ -120,10 +121,10 @@ class Verifier:
                     self._last[source] = subject, taken
                     self._compare(subject, taken)
 
-    def differs(self, what: str) -> None:
-        """Note what a restart has found different on its way, as "clause; advice"."""
+    def differs(self, obstacle: Obstacle) -> None:
+        """Note what a restart has found different on its way."""
         if self._comparison is not None:
-            self._comparison.replay = self._comparison.replay or what.partition("; ")[0]
+            self._comparison.replay = self._comparison.replay or obstacle.reason
 
     def tolerating(self) -> AbstractContextManager[None]:
         """Name other data of a loader that the block pulls forward, instead of raising ``NotRepeatable``."""

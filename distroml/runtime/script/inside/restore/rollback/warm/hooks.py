@@ -17,6 +17,7 @@ from torch.distributed import distributed_c10d
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
+from distroml.model.layout.obstacles import NotWarm, Obstacle
 from distroml.runtime.script.inside.groups import hooks as group_hooks
 from distroml.runtime.script.inside.groups.detachable.group import DetachableGroup
 from distroml.runtime.script.inside.groups.detachable.link import link
@@ -54,7 +55,8 @@ def _is_wanted() -> bool:
     is_rank = not line.is_under_torchrun() and multiprocessing.parent_process() is None
     if not is_rank or has_elastic() or not _can_mark_a_loop():
         return False
-    link.obstacle = link.obstacle or torch_compat.probe(Part.IN_PLACE)
+    if lack := torch_compat.probe(Part.IN_PLACE):
+        link.give_up(NotWarm.TORCH_LACKS_NAMES(error=lack))
     return not link.obstacle
 
 
@@ -89,22 +91,22 @@ def _install() -> None:
 
 def _new_group(new: NewGroup) -> Made:
     link.count += 1
-    if not link.is_dry and (reason := link.obstacle or _why_plain(new.backend)):
-        link.give_up(reason)
+    if not link.is_dry and (obstacle := link.obstacle or _why_plain(new.backend)):
+        link.give_up(obstacle)
         return new.plain()
     return link.make_group(new)
 
 
-def _why_plain(backend: str) -> str:
-    """Return why a group with this backend is left to torch, or an empty string."""
+def _why_plain(backend: str) -> Obstacle | None:
+    """Return why a group with this backend is left to torch, or None."""
     backends = distributed_c10d.BackendConfig(c10d.Backend(backend)).get_device_backend_map()
     if {*backends.values()} == {"gloo"}:
-        return ""
+        return None
     if others := {*backends.values()} - {"gloo", "nccl"}:
-        return f"its backend {min(others)} cannot be replaced while the script runs"
+        return NotWarm.OTHER_BACKEND(backend=min(others))
     if os.environ.get(line.REHEARSES) != line.ON_SPARES and torch.accelerator.device_count():
-        return "its ranks use their hosts' GPUs, and the run had no spare host when they started"
-    return ""
+        return NotWarm.NO_SPARE_HOST()
+    return None
 
 
 def _broadcast_coalesced(
@@ -123,12 +125,10 @@ def _register_comm_hook(
     register: Callable[..., None], /, wrapper: object, state: object, hook: object
 ) -> None:
     if state is not None and not isinstance(state, c10d.ProcessGroup):
-        link.give_up("its DDP has a hook with a state, which a discarded step would change")
+        link.give_up(NotWarm.STATEFUL_COMM_HOOK())
     register(wrapper, state, hook)
 
 
 def _register_builtin_hook(register: Callable[..., None], /, *arguments: Any, **named: Any) -> None:
-    link.give_up(
-        "its DDP has a built-in hook, which accepts only the results of torch's own groups"
-    )
+    link.give_up(NotWarm.BUILTIN_COMM_HOOK())
     register(*arguments, **named)

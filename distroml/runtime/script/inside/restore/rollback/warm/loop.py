@@ -11,6 +11,7 @@ from typing import Any, Final
 import torch
 from torch import Tensor
 
+from distroml.model.layout.obstacles import NotWarm, Obstacle
 from distroml.model.reports import is_peer_connection_error
 from distroml.runtime.script.inside import log, rehearsal
 from distroml.runtime.script.inside.groups.detachable.link import link, store_of_generation
@@ -40,21 +41,21 @@ MAX_RECOVERIES: Final = 100
 LOOK_S: Final = 1.0
 """The interval at which a rank checks whether it could stay."""
 LEAVING_S: Final = 5.0
-_LEFT_EARLY: Final = "it has left a marked loop before its training; leave that loop unmarked"
-_LEFT: Final = "it has left its loop in a step whose results were stand-ins"
 
 
-def begin(every: int | None, obstacle: str, training: Training | None) -> WarmLoop | None:
+def begin(
+    every: int | None, obstacle: Obstacle | None, training: Training | None
+) -> WarmLoop | None:
     """Begin a loop as ``rollback.training.begin`` does, unless ``peek`` has given its ``training``.
 
     A process that rehearses connects only when it is released.
     """
     if recorded := replay_if_rehearsing():
         if obstacle or WarmLoop.current is not None:
-            rehearsal.refuse(obstacle or "it has begun a second loop of training")
+            rehearsal.refuse(obstacle or NotWarm.LATER_LOOP())
         return WarmLoop(None, every, recorded)
     if (earlier := WarmLoop.current) is not None:
-        earlier.withdraw("it has begun a second loop of training")
+        earlier.withdraw(NotWarm.LATER_LOOP())
     if (training := training or trainings.begin(every, obstacle)) is None:
         link.is_recording = False
         return None
@@ -79,7 +80,7 @@ class WarmLoop:
         self._training, self._every, self._recorded = training, every, recorded
         self.outermost = recorded.loop if recorded else None
         """The lines of the marked loop at whose boundary the process rejoins, once they are known."""
-        self.why_not_back = ""
+        self.why_not_back: Obstacle | None = None
         """Why the loop could not go back to an earlier step."""
         self._is_wanted = rehearsal.is_wanted()
         self._orders: Orders | None = None
@@ -137,7 +138,7 @@ class WarmLoop:
         """Note a real step boundary. If the generation has ended, wait until the process is dry."""
         if self._has_left_early:  # what it did in between was recorded as steps, not as its setup
             self._has_left_early = False
-            rehearsal.decline(_LEFT_EARLY)
+            rehearsal.withdraw(NotWarm.LEFT_EARLY())
         if not self._is_wanted or self.is_dry:
             return
         self._steps += 1
@@ -154,8 +155,8 @@ class WarmLoop:
         """Wait for the next generation after ``done`` steps, and return its training, which has yet to ``recover``."""
         recorded = self._recorded
         assert recorded is not None
-        if reason := self._why_not_rejoining(recorded, done):
-            rehearsal.refuse(reason)
+        if obstacle := self._why_not_rejoining(recorded, done):
+            rehearsal.refuse(obstacle)
         self._state.settle_buckets(recorded.buckets)
         self._objects.variables.is_used = True
         tracking.rewind_all()
@@ -172,7 +173,7 @@ class WarmLoop:
             link.attach(store_of_generation(timedelta(seconds=SLOWEST_TIMEOUT_S)))
         link.is_dry = False
         if (training := trainings.begin(self._every, make=Rejoined)) is None:
-            restart("the ranks cannot take snapshots any more")
+            restart(NotWarm.SNAPSHOTS_ENDED())
         training.protect(self._state)
         self._training = training
         return training
@@ -180,21 +181,21 @@ class WarmLoop:
     def end(self) -> None:
         """Note that the script has left its loop, and end its training."""
         if self.is_rehearsing:  # if an error is on its way out, its traceback says more
-            timer = threading.Timer(LEAVING_S, rehearsal.refuse, [_LEFT])
+            timer = threading.Timer(LEAVING_S, rehearsal.refuse, [NotWarm.LEFT_IN_DRY_STEP()])
             timer.daemon = True
             if not sys.is_finalizing():  # a thread's start would then wait for ever
                 timer.start()
             return
-        self._stop_staying(_LEFT if self.is_dry else "it has left its loop")
+        self._stop_staying(NotWarm.LEFT_IN_DRY_STEP() if self.is_dry else NotWarm.LOOP_ENDED())
         self._has_left_early |= self._is_wanted and self._recorded is None
         self._is_wanted = link.is_recording = False
         self.training.end()
 
-    def withdraw(self, reason: str) -> None:
+    def withdraw(self, obstacle: Obstacle) -> None:
         """Make no process rehearse or stay from now on."""
-        self._stop_staying(reason)
+        self._stop_staying(obstacle)
         if self._is_wanted or self._recorded is not None:
-            rehearsal.decline(reason)
+            rehearsal.withdraw(obstacle)
         self._is_wanted, self._recorded, link.is_recording = False, None, False
 
     def _check_setup(self, objects: ScriptObjects) -> None:
@@ -211,52 +212,49 @@ class WarmLoop:
 
     def _offer(self) -> None:
         link.is_recording = False
-        if reason := self._why_not_detachable() or link.recording.obstacle:
-            self.withdraw(reason)
+        if obstacle := self._why_not_detachable() or link.recording.obstacle:
+            self.withdraw(obstacle)
             return
         orders = self._state.bucket_orders()
         self._recorded = Recording(None, link.recording, link.history, orders, self.outermost)
         self._recorded._replace(opening=link.opening).offer()
         link.opening = None
 
-    def _why_not_detachable(self) -> str:
+    def _why_not_detachable(self) -> Obstacle | None:
         if link.obstacle or not link.names:
             return link.obstacle
         if not link.has_only_own_groups:
-            return (
-                "it has a process group that DistroML did not see being made; "
-                "import the module with the loop before init_process_group"
-            )
+            return NotWarm.UNSEEN_GROUP()
         is_same = self._recorded is None or link.history == self._recorded.groups
-        return "" if is_same else "it makes or destroys process groups during its training"
+        return None if is_same else NotWarm.CHANGING_GROUPS()
 
     def _consider_staying(self) -> None:
         """Tell the worker whether this process could stay after a failure."""
         training = self.training
         if isinstance(training, Rejoined) and not training.is_checked:
             return
-        if reason := self._why_not_detachable():
-            self.withdraw(reason)
-        elif reason := self._why_not_staying():
-            self._stop_staying(reason)
+        if obstacle := self._why_not_detachable():
+            self.withdraw(obstacle)
+        elif obstacle := self._why_not_staying():
+            self._stop_staying(obstacle)
         elif not self._stays:
             self._orders = self._orders or Orders(self._arm, self._discard)
             self._add_hooks()
             self._stays = True
             training.is_discarded = link.on_error = self._survives
-            rehearsal.stays("")
+            rehearsal.stays(can_stay=True)
 
-    def _why_not_staying(self) -> str:
+    def _why_not_staying(self) -> Obstacle | None:
         if self._recoveries >= MAX_RECOVERIES:
-            return f"it has outlived {MAX_RECOVERIES} failures"
+            return NotWarm.MANY_RECOVERIES(count=MAX_RECOVERIES)
         return self.why_not_back or rehearsal.why_not_discarding()
 
-    def _stop_staying(self, reason: str) -> None:
+    def _stop_staying(self, obstacle: Obstacle) -> None:
         with self._turn:
             if self.is_dry:
-                rehearsal.refuse(reason)
+                rehearsal.refuse(obstacle)
             if self._is_wanted and self._recorded is not None:
-                rehearsal.stays(reason)
+                rehearsal.stays(can_stay=False)
             self._stays, link.on_error = False, None
         self._remove_hooks()
 
@@ -277,28 +275,28 @@ class WarmLoop:
     def _discard(self) -> None:
         """Go dry, wherever the script's thread is. An aborted collective leaves garbage, so its effects stop first."""
         with self._turn:
-            if reason := self._why_not_discarding():
-                rehearsal.refuse(reason)
+            if obstacle := self._why_not_discarding():
+                rehearsal.refuse(obstacle)
             self.training.disconnect()
             rehearsal.discard_step()
             link.detach()
 
-    def _why_not_discarding(self) -> str:
+    def _why_not_discarding(self) -> Obstacle | None:
         if not self._stays:
-            return "it could not stay any more"
+            return NotWarm.NO_LONGER_STAYS()
         if error := torch_compat.error_in_groups():
-            return f"NCCL has reported {error}, after which torch ends the process"
+            return NotWarm.NCCL_ERROR(error=error)
         if log.is_saving_in_background():
-            return "a save was being written in the background"
+            return NotWarm.BACKGROUND_SAVE()
         return link.obstacle or self._why_not_staying()
 
-    def _why_not_rejoining(self, recorded: Recording, done: int) -> str:
+    def _why_not_rejoining(self, recorded: Recording, done: int) -> Obstacle | None:
         if link.history != recorded.groups:
-            return "it makes other process groups than at the start"
+            return NotWarm.OTHER_GROUPS()
         if self.is_rehearsing and done < REHEARSED_STEPS and recorded.has_similar_wrappers:
-            return "it could mix up the buckets of two DDP models without making a step"
+            return NotWarm.SIMILAR_MODELS()
         if link.names and has_captured_graph():
-            return "a CUDA graph may hold collectives of its old process groups"
+            return NotWarm.CUDA_GRAPH()
         return self._objects.hooks.change()
 
     def _add_hooks(self) -> None:

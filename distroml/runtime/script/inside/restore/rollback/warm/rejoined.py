@@ -11,6 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NoReturn
 
+from distroml.model.layout.obstacles import NotWarm, Obstacle
 from distroml.runtime.script.inside import log, rehearsal
 from distroml.runtime.script.inside.injected.hooks.imports import without_collections
 from distroml.runtime.script.inside.restore.rollback.plans import RankInfo
@@ -18,12 +19,12 @@ from distroml.runtime.script.inside.restore.rollback.training import Training
 from distroml.runtime.script.inside.restore.rollback.warm.first_step import FirstStep
 
 
-def restart(reason: str) -> NoReturn:
+def restart(obstacle: Obstacle) -> NoReturn:
     """End this process, so that all ranks restart from the snapshot."""
     for stream in (sys.stdout, sys.stderr):
         with suppress(Exception):  # the script may have replaced or closed it
             stream.flush()
-    rehearsal.refuse(reason)
+    rehearsal.refuse(obstacle)
 
 
 class Rejoined(Training):
@@ -39,9 +40,9 @@ class Rejoined(Training):
         label, _ = self._snapshots.recover(checks_trained=False)
         known = self._known_notes(label)
         if label is None or not first <= label.step <= last:
-            restart("no snapshot in memory is whole, and among the steps of this loop")
+            restart(NotWarm.NO_WHOLE_SNAPSHOT())
         if known.is_outdated or known.attempts:
-            restart(f"the script's own save may be better than the snapshot of step {label.step}")
+            restart(NotWarm.SAVE_MAY_BE_BETTER(step=label.step))
         self.label, self.notes.suspect, self.notes.resumed_step = label, known.suspect, label.step
         if self._keeping is not None:
             self._announce_start(self._keeping)
@@ -49,7 +50,7 @@ class Rejoined(Training):
         self.verifier.recover(self._snapshots.complete)
         self._find_edit(label.step)
         if self._review.edit is not None:
-            restart("the script has been edited, so its processes run different versions")
+            restart(NotWarm.SCRIPT_EDITED())
 
     def resume(self, step: int, position: object = None) -> int:
         # Loading makes many short-lived objects, for which the collector would walk all imports.
@@ -77,20 +78,20 @@ class Rejoined(Training):
             self._first_step.close()
         super().end()
 
-    def drop(self, reason: str, *, is_lost: bool = False) -> None:
-        restart(f"the snapshot {reason}")
+    def drop(self, obstacle: Obstacle) -> None:
+        restart(obstacle)
 
-    def give_up(self, why: str) -> None:
+    def give_up(self, obstacle: Obstacle | None) -> None:
         if self._first_step is None:
-            restart(why or "the script has not come to the place of its snapshot")
-        super().give_up(why)
+            restart(obstacle or NotWarm.LOOP_GIVEN_UP())
+        super().give_up(obstacle)
 
     def refuse_if_edited(self, problem: str) -> None:
         if self._first_step is None:
-            restart(f"the script has not come to the place of its snapshot: {problem}")
+            restart(NotWarm.PLACE_NOT_REACHED(problem=problem))
 
     def _load_failed(self, rank: int, problem: str) -> NoReturn:
-        restart(f"rank {rank} cannot load the snapshot into its running process ({problem})")
+        restart(NotWarm.NOT_LOADED(rank=rank, problem=problem))
 
     def _secure(self, position: object) -> None:
         if self._snapshots.has_moved:
@@ -105,8 +106,8 @@ class Rejoined(Training):
         if difference := self._first_step.end(self.agree):
             self._differs(difference)
         if difference := self.verifier.settle():
-            restart(f"the repeated step differs from the lost one: {difference}")
+            restart(NotWarm.STEP_DIFFERS(difference=difference))
         self.is_checked = True
 
     def _differs(self, difference: str) -> NoReturn:
-        rehearsal.refuse(f"the ranks make different collectives in their first step: {difference}")
+        rehearsal.refuse(NotWarm.COLLECTIVES_DIFFER(difference=difference))

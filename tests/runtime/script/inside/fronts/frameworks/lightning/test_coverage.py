@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from torch.utils.data import DataLoader
 
+from distroml.model.layout.obstacles import Obstacle
 from distroml.runtime.script.inside import controller
 from distroml.runtime.script.inside.fronts.frameworks import lightning
 from distroml.runtime.script.inside.fronts.frameworks.lightning.coverage import (
@@ -34,7 +35,8 @@ def reason_against(**members: object) -> str | None:
         "callbacks": [],
         "world_size": 2,
     }
-    return why_not_trainer(one(**usual | members))
+    obstacle = why_not_trainer(one(**usual | members))
+    return obstacle and str(obstacle)
 
 
 def test_a_trainer_that_is_not_covered_is_told_why() -> None:
@@ -47,12 +49,12 @@ def test_a_trainer_that_is_not_covered_is_told_why() -> None:
 
 
 def test_loaders_that_cycle_are_not_covered() -> None:
-    def reason(mode: str, *lengths: int) -> str | None:
+    def reason(mode: str, *lengths: int) -> Obstacle | None:
         loaders = [DataLoader(range(length)) for length in lengths]
         return why_not_data(one(combined_loader=one(_mode=mode, flattened=loaders)))
 
     assert reason("max_size_cycle", 3, 3) is reason("min_size", 3, 4) is None
-    assert "different lengths" in reason("max_size_cycle", 3, 4)
+    assert "different lengths" in str(reason("max_size_cycle", 3, 4))
 
 
 def test_a_release_that_lacks_methods_falls_back_once_a_trainer_is_made(
@@ -65,7 +67,7 @@ def test_a_release_that_lacks_methods_falls_back_once_a_trainer_is_made(
     monkeypatch.setitem(sys.modules, "pytorch_lightning", package)
     monkeypatch.setitem(sys.modules, "pytorch_lightning.trainer", SimpleNamespace(Trainer=Trainer))
     reasons: list[str] = []
-    monkeypatch.setattr(controller, "fall_back", reasons.append)
+    monkeypatch.setattr(controller, "fall_back", lambda obstacle: reasons.append(str(obstacle)))
     lightning.install("pytorch_lightning")
     assert not reasons
     Trainer()

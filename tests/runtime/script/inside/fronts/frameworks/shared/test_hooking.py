@@ -38,7 +38,7 @@ def loop(monkeypatch: pytest.MonkeyPatch) -> Any:
 @pytest.fixture(autouse=True)
 def reasons(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     told: list[str] = []
-    monkeypatch.setattr(controller, "fall_back", told.append)
+    monkeypatch.setattr(controller, "fall_back", lambda obstacle: told.append(str(obstacle)))
     return told
 
 
@@ -46,9 +46,9 @@ def test_a_probe_names_what_is_missing_and_ignores_the_version() -> None:
     assert why_unfit([STEP]) is None
     needs = [Need("library.moved:run"), Need(STEP.target, ("epoch",), ("loss",))]
     lacks = "lacks run, the parameter epoch of Loop.step, the variable loss in Loop.step"
-    assert why_unfit(needs) == f"library 99.0.dev0 {lacks}"
+    assert why_unfit(needs).reason == f"library 99.0.dev0 {lacks}"
     del sys.modules["library"].__version__
-    assert why_unfit(needs) == f"library {lacks}"
+    assert why_unfit(needs).reason == f"library {lacks}"
 
 
 def test_arguments_and_results_that_a_hook_does_not_know_pass(

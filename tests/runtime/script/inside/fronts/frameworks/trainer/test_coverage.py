@@ -24,7 +24,8 @@ class Trainer:
 
 
 def reason_against(name: str = "Own", trial: object = None, **members: object) -> str | None:
-    return coverage.why_not_trainer(type(name, (Trainer,), members)(), {}, trial)
+    obstacle = coverage.why_not_trainer(type(name, (Trainer,), members)(), {}, trial)
+    return obstacle and str(obstacle)
 
 
 def test_what_is_not_covered_is_named() -> None:
@@ -57,8 +58,8 @@ def test_what_splits_the_model_is_named() -> None:
 
 def test_the_loader_must_be_accelerates_and_the_optimizer_known() -> None:
     loader, adam = torch.utils.data.DataLoader([0]), torch.optim.Adam([torch.zeros(1)])
-    assert "not prepared" in coverage.why_not_prepared(adam, loader)
+    assert "not prepared" in coverage.why_not_prepared(adam, loader).reason
     loader = SimpleNamespace(base_dataloader=loader)
     assert coverage.why_not_prepared(SimpleNamespace(optimizer=adam), loader) is None
     foreign = type("GaLoreAdamW", (), {"__module__": "galore_torch.adamw"})()
-    assert "GaLoreAdamW of galore_torch" in coverage.why_not_prepared(foreign, loader)
+    assert "GaLoreAdamW of galore_torch" in coverage.why_not_prepared(foreign, loader).reason

@@ -8,6 +8,7 @@ import textwrap
 from dataclasses import dataclass
 from pathlib import Path
 
+from distroml.model.layout import obstacles
 from distroml.runtime.script.inside.injected import line
 
 FILES = {"out/checkpoint-4/model.pt": "4", "out/checkpoint-8/model.pt": "8", "log.txt": "1\n2\n"}
@@ -69,7 +70,7 @@ class Run:
                 timeout=120,
             )
             told = map(json.loads, (messages.read() or b"").splitlines())
-        refusals = [fields[0] for kind, *fields in told if kind == "Refuses"]
+        refusals = [str(obstacles.named(*fields[0])) for kind, *fields in told if kind == "Refuses"]
         return Outcome(process.returncode, output.read_text(), errors.read_text(), refusals)
 
     def succeed(self, *parts: str, is_held: bool = False, **variables: str) -> str:

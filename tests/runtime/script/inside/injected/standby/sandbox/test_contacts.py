@@ -1,5 +1,6 @@
 """A script in the sandbox reaches no service and no other process, and its own processes stay inside with it."""
 
+import json
 import select
 import socket
 import subprocess
@@ -7,6 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from distroml.model.layout import obstacles
 from tests.runtime.script.inside.injected.standby.sandbox.scripts import FILES, Run
 
 
@@ -197,6 +199,7 @@ def test_an_obstacle_is_a_way_around_the_sandbox(
         sandbox.watch()
         """,
         setup,
-        "print(sandbox.obstacle(), end='')",
+        "import json; print(json.dumps(sandbox.obstacle()))",
     )
-    assert reason in output if reason else not output
+    named = json.loads(output)
+    assert reason in str(obstacles.named(*named)) if reason else named is None

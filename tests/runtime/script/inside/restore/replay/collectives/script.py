@@ -17,6 +17,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint
 
+from distroml.model.layout.obstacles import Obstacle
 from distroml.runtime.script.inside import controller
 from distroml.runtime.script.inside.injected.hooks.table import IN_PLACE
 from distroml.runtime.script.inside.restore.replay.channel import Channel
@@ -139,7 +140,7 @@ for step in range(resumed.step if resumed else 0, STEPS):
     optimizer.step()
     optimizer.zero_grad(set_to_none=False)
     if "falls_back" in FEATURES and (step, rank) == (FAULTY_STEP, 1):
-        controller.fall_back("this rank has something that the others lack")
+        controller.fall_back(Obstacle("this rank has something that the others lack"))
     dist.all_reduce(loss.detach())
     trap(f"end of {step}")
 if controller.is_active():

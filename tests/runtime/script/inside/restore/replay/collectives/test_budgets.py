@@ -146,15 +146,17 @@ def test_in_a_step_a_rank_sends_little_over_gloo_and_to_few(
 
     def work(group: MailGroup) -> tuple[int, int, int]:
         line, keep = OnGpus(group, group.ranks, "world"), partial(Custody().keep, group, 1, 0)
-        line.exchange([Operation(Kind.AGREEMENT)], "", None, keep)
+        line.exchange([Operation(Kind.AGREEMENT)], None, None, keep)
         group.reset()
         first = Operation(
             Kind.FIRST_GRADIENT, tensor_of(b"9" * 19), notes=notes, comparison=comparison
         )
         for operation in (first, Operation(Kind.REDUCE, torch.ones(1), reduction="SUM")):
-            line.exchange([operation], "", None, keep)
+            line.exchange([operation], None, None, keep)
         once_bytes, messages = group.sent_to.total(), group.messages
-        line.exchange([Operation(Kind.GRADIENTS, buckets[-1], None, "SUM", False)], "", None, keep)
+        line.exchange(
+            [Operation(Kind.GRADIENTS, buckets[-1], None, "SUM", False)], None, None, keep
+        )
         step_bytes = once_bytes + batches * (group.sent_to.total() - once_bytes)
         return len(group.talked_to), step_bytes, group.messages - messages
 
@@ -182,7 +184,7 @@ def test_large_collectives_over_gloo_have_few_peers_and_the_bytes_of_a_ring(
             Operation(Kind.BROADCAST, sent, 0),
             Operation(Kind.GATHER, sent[: len(sent) * 4 // ranks]),
         ):
-            line.exchange([operation], "", None, lambda backups: None)
+            line.exchange([operation], None, None, lambda backups: None)
             found.append(
                 (sum(size > 2048 for size in group.sent_to.values()), group.sent_to.total())
             )

@@ -39,7 +39,7 @@ PLACEMENTS = {
 
 
 def exchanged(group: MailGroup, *operations: Operation):
-    return Transport(group, group.ranks, "world").exchange(operations, "", None)
+    return Transport(group, group.ranks, "world").exchange(operations, None, None)
 
 
 @pytest.mark.parametrize(
@@ -66,7 +66,7 @@ def test_each_collective_has_the_bits_of_rank_order_wherever_the_ranks_are(
     def work(group: MailGroup) -> list[bool]:
         line, found = Transport(group, group.ranks, "group"), []
         for sent, expected in cases:
-            (entry,), _ = line.exchange([sent[group.rank]], "", None)
+            (entry,), _ = line.exchange([sent[group.rank]], None, None)
             found.append(entry.result.view(expected.dtype).equal(expected))
         return [*found, entry.digests == [each.digest(rank) for rank, each in enumerate(sent)]]
 
@@ -121,7 +121,7 @@ def test_no_rank_has_a_result_before_all_holders_have_their_parcels() -> None:
     def work(group: MailGroup) -> int:
         operation = Operation(Kind.BARRIER, notes=bytes([group.rank]) * 2 * FIRST_BYTES)
         line = Transport(group, group.ranks, "world")
-        line.exchange([operation], "", None, lambda backups: kept.update({group.rank: backups}))
+        line.exchange([operation], None, None, lambda backups: kept.update({group.rank: backups}))
         return len(kept)
 
     assert run_on(hosts, work) == [12] * 12

@@ -26,7 +26,7 @@ def test_ranks_that_divide_a_sum_add_in_their_order(
         line = Transport(group, group.ranks, "world", may_share=True)
         for rows in cases:
             sent = rows[group.rank].clone()
-            (entry,), _ = line.exchange([Operation(Kind.GRADIENTS, sent, None, "SUM")], "", None)
+            (entry,), _ = line.exchange([Operation(Kind.GRADIENTS, sent, None, "SUM")], None, None)
             assert entry.result.data_ptr() == line._shared_sum.data_ptr()
             assert torch.equal(entry.result.view(sent.dtype), reduce(torch.add, rows))
             assert torch.equal(sent, rows[group.rank])

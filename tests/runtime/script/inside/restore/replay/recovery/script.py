@@ -15,6 +15,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
+from distroml.model.layout.obstacles import Obstacle
 from distroml.runtime.script.inside import controller
 from distroml.runtime.script.inside.injected.hooks.table import IN_PLACE
 from distroml.runtime.script.inside.restore.replay.collectives import device_rounds
@@ -126,7 +127,7 @@ state = controller.Inventory(
 )
 if "falls_back" in FEATURES:
     assert session.member.group.device_group is not None
-    controller.fall_back("it shards its model after the broadcast")
+    controller.fall_back(Obstacle("it shards its model after the broadcast"))
     dist.all_reduce(torch.zeros(1, device=device))
     assert session.member.group.device_group is None
 resumed = controller.steer()

@@ -6,11 +6,10 @@ from typing import Any
 
 import pytest
 
+from distroml.model.layout.obstacles import GivenUp, Obstacle
 from distroml.runtime.script.inside.restore.replay.recovery.plan import (
-    TOO_EARLY,
     Delivery,
     RankSummary,
-    Restart,
     Resume,
     plan,
 )
@@ -55,8 +54,11 @@ def test_a_survivor_that_is_a_collective_behind_gets_its_result() -> None:
 @pytest.mark.parametrize(
     ("standings", "reason"),
     [
-        ([NEW, survivor(obstacle="it differs")], "it differs"),
-        ([NEW, survivor(step_boundary=1, kept_from=0, snapshots=(1,), noted=())], TOO_EARLY),
+        ([NEW, survivor(obstacle=Obstacle("it differs"))], "it differs"),
+        (
+            [NEW, survivor(step_boundary=1, kept_from=0, snapshots=(1,), noted=())],
+            GivenUp.TOO_EARLY.reason,
+        ),
         ([NEW, survivor(), survivor(kept_from=6, snapshots=())], "no rank has a complete"),
         ([NEW, survivor(), survivor(step_boundary=3, kept_from=2)], "no rank has a complete"),
         ([NEW, survivor(kept_from=5, snapshots=(5,), trained=0)], "no kept exchange"),
@@ -68,5 +70,5 @@ def test_ranks_restart_where_something_is_missing(
     standings: list[RankSummary], reason: str
 ) -> None:
     decided = plan(standings)
-    assert isinstance(decided, Restart)
+    assert isinstance(decided, Obstacle)
     assert decided.reason.startswith(reason)

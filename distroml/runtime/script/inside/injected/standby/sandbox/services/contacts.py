@@ -9,6 +9,7 @@ import sys
 import threading
 
 from .... import callers
+from ....line import obstacle
 from ... import natives
 from ..shadow import copy, mode_of, remove_tree
 from . import git
@@ -36,8 +37,6 @@ TRACKERS = {
     "wandb": "wandb",
 }
 """The names of experiment trackers, by package."""
-TRACKER_ADVICE = "for faster recoveries, log to TensorBoard or to files"
-_HUB_ADVICE = "set HF_HUB_OFFLINE=1 once the files are downloaded, or load them from a local folder"
 SENDS = {
     "socket": tuple(
         f"socket.{name}"
@@ -111,20 +110,16 @@ class Contacts:
         is_held = not self._stay.may_use_device and self._stay.is_active and self._stay.holds()
         # Inductor tries CUDA on any machine, and catches the error.
         if is_held and (not is_torch or sys.modules["torch"].accelerator.is_available()):
-            self._stay.refuse(
-                "the script uses an accelerator, and this host has none to spare; a spare host can rehearse"
-            )
+            self._stay.refuse(obstacle("accelerator"))
         return function(*arguments, **named)
 
     def _refuse(self, action: str) -> None:
         packages = packages_on(sys._getframe())
         if tracker := next((TRACKERS[name] for name in packages if name in TRACKERS), ""):
-            self._stay.refuse(
-                f"the script uses {tracker}, which would get false steps; {TRACKER_ADVICE}"
-            )
+            self._stay.refuse(obstacle("tracker", tracker=tracker))
         if "huggingface_hub" in packages:
-            self._stay.refuse(f"the script contacts the Hugging Face hub; {_HUB_ADVICE}")
-        self._stay.refuse(f"the script {action}")
+            self._stay.refuse(obstacle("hub"))
+        self._stay.refuse(obstacle("contact", action=action))
 
 
 def outside_address(method: str, connection: Any, arguments: tuple[Any, ...]) -> Any:

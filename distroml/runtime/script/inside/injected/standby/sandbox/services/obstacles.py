@@ -13,10 +13,11 @@ import threading
 
 from .... import callers
 from ....hooks.table import REHEARSAL
+from ....line import obstacle
 from ...guard.places import SHARED_MEMORY
 from ..descriptors import STANDARD, descriptors
 from ..threads import other_frames
-from .contacts import SENDS, TRACKER_ADVICE, TRACKERS, outside_address, packages_on, shown
+from .contacts import SENDS, TRACKERS, outside_address, packages_on, shown
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
 
     from ....hooks.imports import Imports
     from ....hooks.wrappers import Call
+    from ....line import Named
     from ..descriptors import Descriptor
     from ..stay import Stay
 
@@ -67,8 +69,8 @@ class Obstacles:
             ):
                 self._talkers[thread] = found
 
-    def find(self) -> str:
-        """Return the first obstacle as "reason; advice", or an empty string."""
+    def find(self) -> Named | None:
+        """Return the first obstacle, if any."""
         with callers.Unseen():
             writing = [item for item in descriptors() if item.writes]
             return self._of_threads() or self._of_children(writing) or self._of_files(writing)
@@ -80,7 +82,7 @@ class Obstacles:
         ):
             self._harmless.add(call.arguments[0].pid)
 
-    def _of_threads(self) -> str:
+    def _of_threads(self) -> Named | None:
         for ended in [thread for thread in self._talkers.copy() if not thread.is_alive()]:
             self._talkers.pop(ended, None)
         frames = other_frames()
@@ -93,19 +95,17 @@ class Obstacles:
         if getattr(getattr(sys.modules.get("wandb"), "run", None), "disabled", True) is False:
             packages.add("wandb")
         for name in sorted(packages.intersection(TRACKERS)):
-            return (
-                f"the script uses {TRACKERS[name]}, which would get a false step; {TRACKER_ADVICE}"
-            )
+            return obstacle("tracker-runs", tracker=TRACKERS[name])
         for thread, address in self._talkers.copy().items():
             if address:
-                return f"the script's thread '{thread.name}' talks to {shown(address)}, and could send it a false step"
-        return ""
+                return obstacle("talking-thread", thread=thread.name, address=shown(address))
+        return None
 
-    def _of_children(self, writing: list[Descriptor]) -> str:
+    def _of_children(self, writing: list[Descriptor]) -> Named | None:
         standard = {item.place for item in writing if item.number in STANDARD}
         pipes = {item.place for item in writing if stat.S_ISFIFO(item.status.st_mode)} - standard
         if pipes == self._harmless_pipes:  # the search reads a file for each thread
-            return ""
+            return None
         known, children = self._harmless.copy(), _children(os.getpid())
         for pid in children:
             if pid in self._harmless:
@@ -118,15 +118,12 @@ class Obstacles:
                 elif name == _LOADER_NAME or any(part in command for part in _HELPERS):
                     self._harmless.add(pid)
                 elif _reads(pid, pipes):
-                    return (
-                        f"the script feeds a process of its own ({os.fsdecode(name)}), "
-                        "which could write or send a false step"
-                    )
+                    return obstacle("fed-process", process=os.fsdecode(name))
         self._harmless -= known - set(children)
         self._harmless_pipes = pipes
-        return ""
+        return None
 
-    def _of_files(self, writing: list[Descriptor]) -> str:
+    def _of_files(self, writing: list[Descriptor]) -> Named | None:
         for item in writing:
             if not (item.is_named_file and item.flags & os.O_RDWR):
                 continue
@@ -134,10 +131,10 @@ class Obstacles:
                 continue
             with contextlib.suppress(OSError):
                 if posix.pread(item.number, 16, 0).startswith(_DATABASES):
-                    return f"the script keeps the database {item.place} open for writing; close it between its uses"
+                    return obstacle("open-database", path=item.place)
                 if _is_mapped(item.place):
-                    return f"the script has mapped {item.place} for writing; if it only reads, open it with mode 'r'"
-        return ""
+                    return obstacle("mapped-file", path=item.place)
+        return None
 
 
 def _children(pid: int) -> list[int]:

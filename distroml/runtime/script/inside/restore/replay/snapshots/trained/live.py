@@ -19,6 +19,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from distroml.model.layout.obstacles import GivenUp, Obstacle
 from distroml.runtime.script.inside.restore.replay.snapshots.fingerprint import Fingerprint
 from distroml.runtime.script.inside.restore.replay.snapshots.trained.hooks import UpdateHooks
 from distroml.runtime.script.inside.restore.replay.snapshots.trained.old_weights import OldWeights
@@ -39,7 +40,7 @@ class Recovery(Protocol):
     """The part of the ``Member`` interface that live snapshots use."""
 
     def steady(self) -> AbstractContextManager[object]: ...
-    def restart(self, reason: str) -> NoReturn: ...
+    def restart(self, obstacle: Obstacle) -> NoReturn: ...
 
 
 class Fingerprints(NamedTuple):
@@ -272,9 +273,7 @@ class LiveSnapshots:
         self._hooks.unwatch_state()
         step, self._step = self._step, None
         if step is not None and step.adopted is not None:
-            self._recovery.restart(
-                f"the new process cannot take a survivor's update, since {reason}"
-            )
+            self._recovery.restart(GivenUp.UPDATE_NOT_TAKEN(cause=reason))
         if step is not None and step.old_weights is not None:
             step.old_weights.wait()
         if not self._is_intact():
