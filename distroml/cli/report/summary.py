@@ -138,7 +138,11 @@ def _totals(job: JobView, incidents: Sequence[IncidentView], timeline: TimelineV
         losses = timeline["losses"] if timeline else []
         steps = round(sum(loss["steps"] for loss in losses))
         lost = [counted(steps, "step")] if steps else []
-        if lost_s := sum(loss["seconds"] for loss in losses):
+        lost_s = sum(loss["seconds"] for loss in losses)
+        for failure in timeline["failures"] if timeline else ():
+            if final and failure["number"] == final["number"]:  # no restart has followed it
+                lost_s = round(lost_s - (failure["lost_s"] or 0.0), 2)
+        if lost_s > 0:
             lost.append(duration(lost_s))
         text += f"; {counted(restarts, 'restart')}" + (
             f" cost {' and '.join(lost)}" if lost else ""

@@ -136,6 +136,14 @@ def test_the_verdict_on_a_final_failure_comes_last_with_why_nothing_restarts():
     assert lines[-1] == "  No restart follows: --max-restarts is 1."
 
 
+def test_the_wait_for_a_final_failure_is_no_cost_of_a_restart():
+    job = JOB | {"status": "FAILED", "reason": "a kill", "finished_at": JOB["started_at"]}
+    failures = [{"number": 1, "lost_s": 30.0}, {"number": 2, "lost_s": 25.0}]
+    timeline = {"losses": [{"steps": 0.0, "seconds": 55.0}], "failures": failures}
+    lines = begun().ending(job, [recovered(), incident(2, next_generation=None)], timeline)
+    assert lines[0].endswith("1 restart cost 30 s")
+
+
 def test_the_code_of_a_refusal_decides_what_is_said_whatever_the_reason():
     job = JOB | {"status": "FAILED", "reason": "other words", "finished_at": JOB["started_at"]}
 

@@ -114,6 +114,16 @@ def test_a_slow_rank_may_be_at_another_line_when_the_same_wait_times_out(step):
     assert refusals == [None, "repeated"]
 
 
+def test_a_script_that_resumes_from_its_last_save_only_to_fail_again_is_at_the_same_step():
+    scene = training(EXTERNAL)
+    trains(scene, 20, script=ScriptFact(recovery=Recovery.RESTART, save=StoredSave(1, 20)))
+    ends(scene, 0, error=TIMEOUT)
+    assert judged(scene, LATE).refusal is None
+    trains(scene, 0, has_stepped=False)
+    ends(scene, 0, error=TIMEOUT)
+    assert judged(scene, LATE).refusal == "repeated"
+
+
 def test_a_state_from_which_no_step_is_made_gets_its_chance_to_give_way():
     scene = training(EXTERNAL)
     trains(scene, 25)

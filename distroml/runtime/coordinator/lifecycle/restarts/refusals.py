@@ -72,12 +72,15 @@ def _is_repeated(failed: Failed) -> bool:
         if incident.cause.kind not in BLAMELESS
     )
     before, cause = next(failures, None), failed.cause
-    if before is None or before.highest_step != failed.highest_step:
+    if before is None or _prospect(before.cause) is not Prospect.UNLESS_REPEATED:
         return False
-    if _prospect(before.cause) is not Prospect.UNLESS_REPEATED:
+    moment = before.cause.moment or Moment()
+    # A script that has loaded its save shows the step of that save only with its next one.
+    is_still_at_save = moment.follows_save and failed.highest_step == 0
+    if before.highest_step != failed.highest_step and not is_still_at_save:
         return False
     earlier, lines = _lines(before.cause), _lines(cause)
-    shared, moment = earlier.keys() & lines.keys(), before.cause.moment or Moment()
+    shared = earlier.keys() & lines.keys()
     if not shared or moment.has_stepped:
         return bool(shared)
     # Before a first step, the state may be at fault and give way to an older one, or an outage may still last.
