@@ -226,7 +226,10 @@ def _own_line(
             raise InvalidRequest(
                 f"{line.given[dest]} of the command contradicts the drill's own option; leave one out."
             )
-    if "state-dir" in options:
+    unused = [name for name in options if name not in ("max-restarts", "hooks-off", "standalone")]
+    if request.lose_node and unused:
+        notes.append(f"--lose-node submits to a cluster, and leaves out --{', --'.join(unused)}.")
+    elif "state-dir" in options:
         notes.append(
             f"The drill has a state directory of its own, and leaves {options['state-dir']} alone."
         )
