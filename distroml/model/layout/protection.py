@@ -121,7 +121,7 @@ def first_risk(ranks: Sequence[WorkerFact]) -> Obstacle | None:
     for worker in ranks:
         if risk := worker.script and worker.script.risk:
             where = f" (on rank {worker.rank})" if worker.rank else ""
-            return Obstacle(risk.reason + where, risk.advice or _GENERAL_ADVICE)
+            return Obstacle(risk.reason + where, risk.advice or _GENERAL_ADVICE, risk.code)
     return None
 
 
