@@ -1,1 +1,4 @@
-"""What all recoveries need in order to put a process group of DistroML's in the place of torch's own."""
+"""The process groups that a script gets in place of torch's own, and the timeouts of their waits.
+
+``wrapper`` is their base. A ``detachable`` group can answer from a recording, and replay derives its own from that.
+"""

@@ -1,6 +1,14 @@
-"""Framework integrations for recovery in place: one folder each, with common code in ``shared``.
+"""The fronts of frameworks: one folder each, with common code in ``shared``. ``torchtitan`` is the smallest example.
 
-The integrations rely on private methods. They probe for those (``inside.probing``) rather than check version numbers.
+A new framework needs a row in ``FRAMEWORKS``, and a folder whose ``install`` hooks its loop such that it
+
+1. calls ``controller.observe_framework``, with ``observe_sharding`` if no rank has the whole model, and
+   ``fall_back`` with an entry of the catalog of obstacles for whatever it cannot serve;
+2. lists its models, optimizers and other state in one ``Inventory``;
+3. calls ``controller.step_boundary`` before each step, and ``end_of_training`` after the last;
+4. skips ahead to the step and position that ``controller.steer`` returns, if it returns any.
+
+The fronts rely on private methods. They probe for those (``inside.probing``) rather than check version numbers.
 """
 
 from __future__ import annotations

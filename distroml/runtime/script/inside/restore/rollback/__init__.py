@@ -1,7 +1,7 @@
-"""Recovery from memory: all ranks restart after a failure, and load memory snapshots that outlived them.
+"""Rollback: after a failure, all ranks load a memory snapshot that has outlived them, and repeat the steps since.
 
-A script's own loops and ``frameworks``, which handles sharded models under ``--in-place``, both drive a
-``training``, in which ``state`` serializes the script's objects into blobs, and ``snapshots`` stores them in an
-``arena`` as decided by ``plans`` and ``placement``. ``staging`` copies them there, and ``network`` to other nodes.
-``pace`` says when, and ``verification`` checks a resume. See README.md for the design.
+A ``training`` is one rank's part in that. It turns the inventory into ``blobs``, which ``snapshots`` stores in
+``arenas`` as decided by ``plans`` and ``placement``. ``staging`` copies them there, and ``network`` to other nodes.
+``pace`` says when, ``verification`` checks a resume, and ``files`` takes the script's files back with it. ``kept``
+serves the state directory, and ``warm`` spares the ranks their restart. See README.md for the design.
 """

@@ -2,6 +2,5 @@
 
 ``models``, ``optimizers`` and ``randomness`` read and restore those kinds of state. ``pickling`` separates any other
 value from its tensors, ``plain_bytes`` encodes values that are compared as bytes, ``digests`` hashes tensors, and
-``memory`` copies them to the host. ``addresses`` keeps restored tensors where they are, and ``timeouts`` bounds
-the waits for other ranks.
+``memory`` copies them to the host. ``addresses`` keeps restored tensors where they are.
 """

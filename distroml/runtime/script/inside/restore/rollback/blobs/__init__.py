@@ -1,1 +1,1 @@
-"""Turns a rank's training state into blobs, and back: ``tensors`` for models and optimizers, ``objects`` for the rest of a script."""
+"""Turns a rank's inventory into content-addressed blobs, and back. ``tensors`` does that, with the help of the others."""
