@@ -60,7 +60,7 @@ def drill(
         kill_step: the step that the kill interrupts; default: past the middle, and past those three.
         kill_rank: the rank to kill.
         lose_node: submit to a cluster with the ranks on two nodes, and kill that rank's whole node.
-        in_place: add --in-place; default: only to a command that is not one of distroml-run or torchrun.
+        in_place: add --in-place; default: only to a command that is not one of distroml-run.
         on_restart: arguments that are added once the script has saved something, such as --resume.
         standby: keep standby processes; default: yes, as distroml-run does.
         gpus: give each rank a GPU; default: as distroml-run or torchrun would, else if this host has enough.

@@ -1,6 +1,7 @@
 """Pure functions that validate a drill's options and derive the command that it runs.
 
-A command of ``distroml-run`` or torchrun keeps its options and their defaults. Any other command becomes one.
+A command of ``distroml-run`` keeps its options and their defaults. Any other becomes one, with two ranks and ``--in-place``
+unless it says otherwise.
 """
 
 from __future__ import annotations
@@ -233,14 +234,17 @@ def _own_line(
         notes.append(
             f"The drill has a state directory of its own, and leaves {options['state-dir']} alone."
         )
+    is_ours = launcher.name == "distroml-run"
+    adds_in_place = not is_ours if request.in_place is None else request.in_place
+    needs_two = bool(request.kill_rank or request.lose_node or adds_in_place or not is_ours)
     rank = line.command(interpreter[0])
     if not (line.no_python or line.run_path):
         rank[1:2] = interpreter[1:]  # distroml-run adds -u again
     document = typed | {
         "script": shlex.join(rank),
         "env": {name: value for name, value in variables.items() if not name.startswith("PET_")},
-        "resources": {"workers": _ranks(request, line, gpus)},
-        "in_place": bool(line.extra.get("in_place") or request.in_place),
+        "resources": {"workers": _ranks(request, line, gpus, DEFAULT_WORKERS if needs_two else 1)},
+        "in_place": bool(line.extra.get("in_place") or adds_in_place),
         "standby": not line.extra.get("no_standby"),
     }
     if line.extra.get("in_place") and not request.lose_node:
@@ -254,15 +258,14 @@ def _own_line(
     return document, options, notes
 
 
-def _ranks(request: Request, line: torchrun.Line, gpus: int) -> int:
-    """Return the number of ranks on all hosts of a command."""
+def _ranks(request: Request, line: torchrun.Line, gpus: int, default: int) -> int:
+    """Return the number of ranks on all hosts of a command, or ``default`` if nothing names one."""
     wanted: int | None = request.document.get("resources", {}).get("workers")
     per_host, hosts = line.nproc_per_node, line.nnodes[1]
     if isinstance(per_host, str):
         return wanted or (gpus * hosts if gpus and per_host != "cpu" else DEFAULT_WORKERS)
     if "nproc_per_node" not in line.given and hosts == 1:
-        needs_two = request.kill_rank or request.lose_node or request.in_place
-        return wanted or (DEFAULT_WORKERS if needs_two else 1)
+        return wanted or default
     if wanted not in (None, per_host * hosts):
         raise InvalidRequest(
             f"--workers is {wanted}, but the command starts {per_host * hosts} ranks; leave one of the two out."

@@ -32,13 +32,19 @@ def test_there_are_two_ranks_unless_a_launcher_has_a_number(launcher: str, worke
         ("distroml-run --nproc-per-node 2 --max-restarts 0 --on-restart=--resume -m pkg", {}, None),
         ("distroml-run --nproc-per-node 1 --in-place --state-dir s --hang-limit 9m t.py", {}, None),
         ("A=b distroml-run --nproc-per-node 4 --no-standby --no-python ./run.sh", {}, None),
-        ("torchrun --nproc_per_node=3 t.py", {}, "distroml-run --nproc-per-node 3 t.py"),
-        ("PET_NPROC_PER_NODE=3 torchrun t.py", {}, "distroml-run --nproc-per-node 3 t.py"),
-        ("torchrun t.py", {"in_place": True}, "distroml-run --nproc-per-node 2 --in-place t.py"),
+        ("torchrun --nproc_per_node=3 t.py", {}, "distroml-run --nproc-per-node 3 --in-place t.py"),
+        (
+            "PET_NPROC_PER_NODE=3 torchrun t.py",
+            {},
+            "distroml-run --nproc-per-node 3 --in-place t.py",
+        ),
+        ("torchrun t.py", {}, "distroml-run --nproc-per-node 2 --in-place t.py"),
+        ("torchrun t.py", {"in_place": False}, "distroml-run --nproc-per-node 2 t.py"),
+        ("distroml-run t.py", {}, "distroml-run --nproc-per-node 1 t.py"),
         (
             "torchrun --nnodes 2 --nproc-per-node 2 --rdzv-endpoint a:1 --rdzv-id real t.py",
             {},
-            "distroml-run --nproc-per-node 4 t.py",
+            "distroml-run --nproc-per-node 4 --in-place t.py",
         ),
         ("python t.py", {"host": "ab"}, "distroml-run --nproc-per-node 2 --in-place t.py"),
         (

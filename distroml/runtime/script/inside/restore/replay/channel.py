@@ -247,9 +247,8 @@ class Channel:
         if loop.is_joining:
             entry = self._setup_entry(operation)
             if link.is_dry and entry and entry.result is None and operation.root != self.rank:
-                link.taint.add(
-                    []
-                )  # the caller then marks the weights, which were too large to keep
+                # The weights were too large to keep. This has the hook of their broadcast mark them.
+                link.taint.add([])
         else:
             if not self._completed:
                 with nullcontext() if call.ready is None else _beside_backward(call):
