@@ -218,14 +218,14 @@ def _struct(name: str) -> Any:
     from distroml import model, spec
     from distroml.model.commands import pools as pool_commands
     from distroml.model.datasets import dataset, task_jobs
-    from distroml.model.jobs import health, leftovers, saved
+    from distroml.model.jobs import health, incidents, leftovers, saved
     from distroml.model.jobs.accounting import timesheets
     from distroml.model.jobs.evidence import ends, stacks
     from distroml.model.nodes import host_failures, pools
     from distroml.spec.frameworks import huggingface_section as section
 
     places = (c, model, spec, dataset, task_jobs, timesheets, host_failures, health, msgspec)
-    places += (leftovers, saved, pools, pool_commands, section, stacks, ends)
+    places += (leftovers, saved, pools, pool_commands, section, stacks, ends, incidents)
     return (
         ClusterState
         if name == "ClusterState"

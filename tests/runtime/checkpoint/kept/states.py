@@ -5,12 +5,14 @@ from distroml.runtime.checkpoint.kept.folder import StateFolder
 from distroml.runtime.script.inside.restore.rollback.blobs.tensors import State
 from distroml.runtime.script.inside.state.capture.digests import digests_of
 from distroml.runtime.script.inside.state.capture.stateful import Accessors
+from distroml.runtime.script.inside.state.inventory import Inventory
 from distroml.runtime.training.state.values.tensor_bytes import tensor_view
 
 
 def state_of(optimizer=None, others=dict, **models):
-    optimizers = {"optimizer": optimizer} if optimizer else {}
-    return State(models, optimizers, Accessors(others, lambda saved: None))
+    own = {"others": Accessors(others, lambda saved: None)}
+    optimizers = [optimizer] if optimizer else []
+    return State(Inventory([*models.values()], optimizers, own, names=[*models]))
 
 
 def keep(place, state, step=1, rank=0, rank_count=1):

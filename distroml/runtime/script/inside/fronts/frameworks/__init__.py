@@ -1,4 +1,4 @@
-"""The fronts of frameworks: one folder each, with common code in ``shared``. ``torchtitan`` is the smallest example.
+"""The fronts of frameworks: one folder each, with common code in ``shared``. ``accelerate`` is a small, whole example.
 
 A new framework needs a row in ``FRAMEWORKS``, and a folder whose ``install`` hooks its loop such that it
 
@@ -6,7 +6,11 @@ A new framework needs a row in ``FRAMEWORKS``, and a folder whose ``install`` ho
    ``fall_back`` with an entry of the catalog of obstacles for whatever it cannot serve;
 2. lists its models, optimizers and other state in one ``Inventory``;
 3. calls ``controller.step_boundary`` before each step, and ``end_of_training`` after the last;
-4. skips ahead to the step and position that ``controller.steer`` returns, if it returns any.
+4. skips ahead to the step and position that ``controller.steer`` returns, if it returns any;
+5. calls ``before_save`` before a checkpoint, and passes each choice that depends on existing files through ``decide``.
+
+A loader's position is part of the inventory, and ``state.loaders`` tracks it. Hooks belong to the feature ``IN_PLACE``, and
+each is listed in ``injected.hooks.table``.
 
 The fronts rely on private methods. They probe for those (``inside.probing``) rather than check version numbers.
 """
