@@ -122,6 +122,7 @@ def test_two_hosts_outlive_a_signal_to_each_and_the_death_of_the_only_voter(copi
     as_pod("a", 0)
     as_pod("b", 1)
     copies.says("b", "rank 1 of 2")
+    copies.says("a", "dashboard at")  # ranks can start before their launcher has seen the cluster
     for old, new, rank in (("a", "a2", 0), ("b", "b2", 1)):
         copies.processes[old].terminate()
         assert copies.exit_codes(old) != [0]
