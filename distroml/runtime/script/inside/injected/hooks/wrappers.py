@@ -95,9 +95,11 @@ class Call:
 
 def observer_of(owner: Any, function: Function, before: Function, after: Function) -> Function:
     """Return a replacement that shows each call to ``before``, and to ``after`` if it returns. It is in no traceback."""
-    is_finalizing = sys.is_finalizing
+    is_finalizing, is_exit = sys.is_finalizing, function is sys.exit
 
     def observed(*arguments: Any, **named: Any) -> Any:
+        if is_exit and arguments and isinstance(arguments[0], tuple):
+            return function(*arguments)  # before Python 3.12, a handler would unpack it as the code
         try:
             if is_finalizing():  # the observers' modules may be gone
                 return function(*arguments, **named)
