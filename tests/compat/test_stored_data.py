@@ -305,9 +305,12 @@ async def _check_memory(client: AsyncClient, known: Known, folder: Path) -> None
 
 
 def _stored(known: Known) -> dict[str, Any]:
-    """Without the empty remarks that the commit of one archive had in its answers, or the outdated count of another."""
+    """Without the empty remarks and the outdated count in the answers of two archives, or echoes that 0.5.0 has only assumed."""
     found: dict[str, Any] = copy.deepcopy(known.remembered)
     for one in found.values():
+        for incident in one["incidents"]:
+            if (verdict := incident.get("verdict")) and (clues := incident["cause"].get("clues")):
+                verdict["echoes"] = [rank for rank in verdict["echoes"] if rank in clues["echoes"]]
         for series in one["metrics"]:
             if series["name"] == "skipped_steps":
                 one["job"]["metrics"]["skipped_steps"] = series["values"][-1]
