@@ -9,6 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from distroml.model.layout.checks import Check, Fallback, fallback_after
 from distroml.model.layout.obstacles import GivenUp, NoReplay, NoSnapshot, NotResumed, Obstacle
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.script.inside import log
@@ -34,6 +35,11 @@ from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 MAX_WARNINGS: Final = 4
 _RISKS_TO_SURVIVORS: Final = ("replicas", "collectives")
 """The sources of ``log.at_risk`` that leave a snapshot complete."""
+_DIFFERENCES: Final = (
+    (Check.RANKS, NoReplay.RANKS_DIFFER, NotResumed.RANKS_DIFFERED),
+    (Check.REPLAY, GivenUp.REPLAY_DIFFERS, NotResumed.REPLAY_DIFFERED),
+)
+"""The checks of a replay, each with the obstacle by which it fails, and the one that then speaks against snapshots."""
 
 
 def connect(group: RankGroup, reports: Reports) -> SnapshotsInReplay | None:
@@ -51,20 +57,6 @@ def connect(group: RankGroup, reports: Reports) -> SnapshotsInReplay | None:
     report(None)  # survivors are at no risk
     reports.report(NoSnapshot.NO_KEEPER())
     meeting.decline()
-    return None
-
-
-def why_disproved(rank_info: RankInfo) -> Obstacle | None:
-    """Return why the recovery that was just given up speaks against all snapshots, or None.
-
-    Without a save of its own, a script whose replay has differed would have to begin again.
-    """
-    if (given_up := rank_info.given_up) is None:
-        return None
-    if given_up.is_a(NoReplay.RANKS_DIFFER):
-        return NotResumed.RANKS_DIFFERED()
-    if given_up.is_a(GivenUp.REPLAY_DIFFERS) and rank_info.has_save:
-        return NotResumed.REPLAY_DIFFERED()
     return None
 
 
@@ -202,10 +194,13 @@ class SnapshotsInReplay(Training):
                 self._reports.report(NoSnapshot.ABSENT_RANK())
 
     def _why_suspect(self, known: Notes, loader: Loader | None) -> Obstacle | None:
-        if obstacle := why_disproved(self.rank_info):
-            known.resumed_step = 0  # so that all kept states give way too
-            return obstacle
-        if (given_up := self.rank_info.given_up) and given_up.is_a(GivenUp.REPLAY_DIFFERS):
+        given_up = self.rank_info.given_up
+        for check, cause, objection in _DIFFERENCES:
+            if given_up is None or not given_up.is_a(cause):
+                continue
+            if fallback_after(check, has_save=self.rank_info.has_save) is Fallback.OWN_CHECKPOINT:
+                known.resumed_step = 0  # so that all kept states give way too
+                return objection()
             self.say(
                 "the script has no save of its own; from a snapshot, its result may differ from an undisturbed run's"
             )

@@ -8,7 +8,7 @@ import signal
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, NoReturn, TypeVar
@@ -741,12 +741,11 @@ class Training:
 
         If any rank fails, all drop the snapshot and raise, so that the next start goes further back.
         """
-        problems, is_edited = [], self._review.edit is not None
+        problems = []
         try:
             models = self._review.saved_models()
             state = self._state if models is None else self._state.with_modules(models)
-            # A fix may change the data.
-            with self.verifier.tolerating() if is_edited else nullcontext():
+            with self.verifier.checking_loaders(is_edited=self._review.edit is not None):
                 state.restore(*self._snapshots.blobs())
         except Exception as error:
             kind = "" if isinstance(error, DistroMLError) else f"{type(error).__name__}: "

@@ -121,13 +121,14 @@ class FastForward:
             loop.start = objects.variables.revised(saved.start)
             return here()
 
-        with objects.loading(pull_forward), self._training.verifier.tolerating():
+        verifier = self._training.verifier
+        with objects.loading(pull_forward), verifier.checking_loaders(is_marked=True):
             return self._training.resume(0, revised if edit.current else self.position)
 
     def _replay(self, loop: Loop, place: Place) -> tuple[Any, bool]:
         """Call ``Cursor.replay``. Other items than in the lost process are only reported."""
         cursor, verifier = loop.cursor, self._training.verifier
-        with _muted(), verifier.tolerating():
+        with _muted(), verifier.checking_loaders(is_marked=True):
             item, differs = cursor.replay(place)
         if differs:
             verifier.differs(

@@ -7,11 +7,12 @@ import os
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from typing import Final, NamedTuple
 
 import torch
 
+from distroml.model.layout.checks import Check, Fallback, fallback_after
 from distroml.model.layout.obstacles import Obstacle
 from distroml.runtime.script.inside import log
 from distroml.runtime.script.inside.restore.rollback.blobs.tensors import Captured, State
@@ -126,9 +127,10 @@ class Verifier:
         if self._comparison is not None:
             self._comparison.replay = self._comparison.replay or obstacle.reason
 
-    def tolerating(self) -> AbstractContextManager[None]:
-        """Name other data of a loader that the block pulls forward, instead of raising ``NotRepeatable``."""
-        return witness.tolerating(self.differs)
+    def checking_loaders(self, **facts: bool) -> AbstractContextManager[None]:
+        """Return a block in which a loader with other data is reported or raises ``NotRepeatable``, as the policy says."""
+        goes_on = fallback_after(Check.LOADER, **facts) is Fallback.NONE
+        return witness.tolerating(self.differs) if goes_on else nullcontext()
 
     # --- steps and snapshots ---
 

@@ -11,6 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NoReturn
 
+from distroml.model.layout.checks import Check, Fallback, fallback_after
 from distroml.model.layout.obstacles import NotWarm, Obstacle
 from distroml.runtime.script.inside import log, rehearsal
 from distroml.runtime.script.inside.injected.hooks.imports import without_collections
@@ -32,8 +33,8 @@ class Rejoined(Training):
 
     def __init__(self, directory: Path, rank_info: RankInfo, every: int | None) -> None:
         super().__init__(directory, rank_info, every)
-        self.is_checked = False
-        """Whether the first step has shown no difference."""
+        self.is_checked = fallback_after(Check.FIRST_STEP, is_warm=True) is Fallback.NONE
+        """Whether no difference in the first step can make the ranks restart any more."""
         self._first_step: FirstStep | None = None
 
     def recover(self, first: int = 0, last: int = log.LAST_STEP) -> None:
