@@ -12,11 +12,11 @@ REPORTS = """
     from distroml.model.layout.obstacles import Obstacle
     from distroml.runtime.script.inside import log
 
-    log.begins_loop()
+    log.rank().begins_loop()
     for step in range(3):
         log.at_risk("one", Obstacle(f"it has lost {step + attempt()} things", "find them"))
         log.at_risk("one", None)
-        log.snapshot_taken(1, 9 + 20 * step, is_estimate=False)
+        log.rank().snapshot_taken(1, 9 + 20 * step, is_estimate=False)
     if rank == 1:
         log.at_risk("other", Obstacle("it zips"))
         if attempt() == 0:

@@ -109,7 +109,7 @@ def begin_loop(
         obstacle: a reason against snapshots that the front knows.
         training: what ``training.peek`` has returned.
     """
-    if not log.begins_loop():
+    if not log.rank().begins_loop():
         return None
     _observe(front=Front.LOOP, name=name)
     return warm.begin(every, obstacle, training)
@@ -121,7 +121,7 @@ def _observe(**facts: Any) -> None:
     if _observed.front is Front.LOOP:  # a framework that it uses later does not take over
         return
     _observed, options = replace(_observed, **facts), options_in(os.environ)
-    log.observed(_observed.front, _observed.name, _observed.sharding)
+    log.rank().tell("Observes", _observed.front, _observed.name, _observed.sharding)
     if "name" in facts:
         tracking.stop_intercepting()
     is_loop = _observed.front is Front.LOOP
@@ -134,7 +134,7 @@ def _observe(**facts: Any) -> None:
         if options.in_place:
             _recovery.leave(NoReplay.MARKED_LOOP(cause=plan.reason))
     elif plan.restore is Restore.ROLLBACK and _recovery.keeps_survivors:
-        if log.begins_loop():
+        if log.rank().begins_loop():
             _recovery = Rollback(lambda: _own_save())
             rehearsal.withdraw(NotWarm.ROLLS_BACK(cause=plan.reason))
         session.fall_back(NoReplay.NO_REPLICA(cause=plan.reason))

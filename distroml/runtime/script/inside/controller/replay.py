@@ -92,7 +92,7 @@ class ReplayWithSnapshots:
         session.step_boundary(step, state, position)
         if is_first and (loop := session.active_loop) and loop.member.all_keep_state:
             # A newcomer's next snapshot is steps away, and must know which lines of the logs are its own.
-            log.undo_log(loop.member.group.generation)
+            log.rank().undo_log(loop.member.group.generation)
 
     def before_last_step(self) -> None:
         self._is_last_step = True

@@ -115,7 +115,7 @@ class Rollback:
     def check_for_saves(self) -> None:
         if self._training is not None and self._state is not None and self.is_active:
             with self._training.unless_late():
-                self._is_due |= self._peers.agree(log.has_saved(), any)
+                self._is_due |= self._peers.agree(log.rank().has_saved(), any)
 
     def weights_loaded(self) -> None:
         """Do nothing: all ranks of a restart load the same files."""

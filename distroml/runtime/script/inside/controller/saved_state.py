@@ -68,7 +68,7 @@ class QuietReports(Reports):
 
     def begins(self, completed: Callable[[], int], *, is_resumed: bool) -> None:
         if is_resumed:
-            log.loop_resumes(completed())
+            log.rank().loop_resumes(completed())
 
     def stepped(self, step: int) -> None:
         """Do nothing: the session counts the steps that no failure can undo."""
@@ -80,10 +80,10 @@ class QuietReports(Reports):
         """Do nothing: a failure loses no step, whatever the interval."""
 
     def await_saves(self) -> None:
-        log.keep_saves()
+        log.rank().keep_saves()
 
     def is_at_risk(self) -> bool:
-        if is_at_risk := log.is_at_risk(*_RISKS_TO_SURVIVORS):
+        if is_at_risk := log.rank().is_at_risk(*_RISKS_TO_SURVIVORS):
             self.report(NoSnapshot.PART_NOT_COPIED())
         return is_at_risk
 
@@ -150,7 +150,7 @@ class SnapshotsInReplay(Training):
     ) -> None:
         super().__init__(directory, rank_info, every, meeting)
         self._reports = reports
-        if recorder := log.undo_log(rank_info.generation):
+        if recorder := log.rank().undo_log(rank_info.generation):
             self._files = _SetupFiles(recorder, self.agree)
             self._keep_tallies()
 

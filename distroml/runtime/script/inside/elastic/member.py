@@ -55,7 +55,8 @@ from distroml.runtime.script.inside.elastic.recovery.state import State
 from distroml.runtime.script.inside.elastic.state.copying import SMALL_STATE_BYTES, CopyPolicy
 from distroml.runtime.script.inside.elastic.state.saving import Saver
 from distroml.runtime.script.inside.groups.worker_link import ORDER_TIMEOUT_S
-from distroml.runtime.script.inside.log import log, loop_ended, step_committed
+from distroml.runtime.script.inside.log import log
+from distroml.runtime.script.inside.log import rank as this_rank
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.backends.nccl import DeviceGroup
 from distroml.runtime.training.communication.device import CPU
@@ -150,7 +151,7 @@ class Member:
             raise
         finally:
             atexit.unregister(self._save_on_leaving)
-            loop_ended()
+            this_rank().loop_ended()
             self._watch.close()
             self._gradients.close()
             self._protection.close()
@@ -417,7 +418,7 @@ class Member:
         self.step = done
         if saves:
             self._store.save(group)
-        step_committed()
+        this_rank().step_committed()
         return stop
 
     # --- reporting----------------------------------------------------------------------------------------------

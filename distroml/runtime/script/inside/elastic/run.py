@@ -34,7 +34,7 @@ from distroml.runtime.script.inside.elastic.state.copying import CopyPolicy, cho
 from distroml.runtime.script.inside.elastic.state.saving import STATE_FILE, Saver
 from distroml.runtime.script.inside.groups.worker_link import place_in_environment
 from distroml.runtime.script.inside.injected.workdir.external import own_file
-from distroml.runtime.script.inside.log import count_steps, this_rank
+from distroml.runtime.script.inside.log import rank as this_rank
 from distroml.runtime.training import torch_compat
 from distroml.runtime.training.communication.device import CPU, vendor
 from distroml.runtime.training.state.values.user_generators import GENERATORS
@@ -360,7 +360,7 @@ class Run:
         self._member = member = Member(
             state, total, address, saver, self._is_pinned, self._options, copies
         )
-        count_steps(lambda: member.step + member.in_step)
+        this_rank().count_steps(lambda: member.step + member.in_step)
         with (
             register_optimizer_step_pre_hook(self._registry.check_optimizer),
             register_optimizer_step_pre_hook(member.before_update),
@@ -410,5 +410,4 @@ def _checked_integer(number: object, name: str, *, least: int) -> int:
     return int(number)
 
 
-if (_rank := this_rank()) is not None:  # its worker must know before the loop begins
-    _rank.tell("Elastic")
+this_rank().tell("Elastic")  # its worker must know before the loop begins

@@ -156,7 +156,7 @@ def _sources(line: Line) -> Sources | None:
 
 
 class Rank:
-    """The hooks in one script process, and its reports to the worker. ``script.log`` documents the calls."""
+    """The hooks in one script process, and its reports to the worker."""
 
     def __init__(
         self,
@@ -194,8 +194,8 @@ class Rank:
         self._risks: dict[str, Told] = {}
         """The active obstacles by reporting source, oldest first."""
         self.own_count: Callable[[], int] | None = None
-        """A callback that returns the number of completed steps, if the script's loop counts them itself."""
-        self.tell_drill: Callable[[str, str], None] | None = None
+        self.tell_drill: Callable[[str, str], None] = lambda kind, text: None
+        """Records the outcome of a rollback in a drill. ``local_cluster.drill.records`` has the kinds."""
 
     @property
     def is_dry(self) -> bool:
@@ -388,6 +388,7 @@ class Rank:
         self._unread.install()
 
     def caught_up(self) -> None:
+        """Report a step boundary with the job's state. In a newcomer, undo what its setup has done to existing files."""
         if self._has_caught_up or IN_PLACE not in os.environ:
             return
         self._has_caught_up = True
@@ -400,15 +401,18 @@ class Rank:
         self._line.tell("CaughtUp", self._own_step())
 
     def has_saved(self) -> bool:
+        """Return whether this rank has written a checkpoint that ``keep_saves`` would wait for."""
         return self._boundaries.has_saved()
 
     def is_saving_in_background(self) -> bool:
         return self._boundaries.is_saving_in_background()
 
     def keep_saves(self) -> None:
+        """Wait, between two steps, until what this rank saved in the last one would survive the loss of its node."""
         self._boundaries.keep()
 
     def step_committed(self) -> None:
+        """Report that no ``distroml.elastic`` rank will repeat this step, so its saves are complete."""
         self._boundaries.end_save()
 
     def loop_ended(self) -> None:
@@ -434,15 +438,26 @@ class Rank:
         return next(iter(self._risks.copy().values()), None)  # other threads may report too
 
     def is_at_risk(self, *but_for: str) -> bool:
+        """Return whether an ``at_risk`` report of any other source is still active."""
         return bool(self._risks.copy().keys() - {*but_for})
 
-    def begins_loop(self) -> None:
-        """Report the start of a training loop that recovers from memory snapshots. A standby process blocks here."""
-        self._wait("begins its steps")
-        self._line.tell("InMemory", 0)
+    def begins_loop(self) -> bool:
+        """Announce a loop that restarts from memory, and return ``takes_snapshots``. A standby process blocks here."""
+        if self.takes_snapshots:
+            self._wait("begins its steps")
+            self._line.tell("InMemory", 0)
+        return self.takes_snapshots
+
+    def count_steps(self, completed: Callable[[], int] | None) -> None:
+        """Let the script's loop count steps instead of the optimizer hooks, or stop that with None."""
+        self.own_count = completed
 
     def steps_of(self, optimizer: Any) -> int | None:
-        return _steps_of(optimizer)
+        """Return an optimizer's own step count, including restored steps, or None if it has none, like SGD."""
+        try:
+            return max(int(state["step"]) for state in optimizer.state.values() if "step" in state)
+        except Exception:  # its state may be anything
+            return None
 
     def loop_resumes(self, step: int) -> None:
         if self._unread is not None and step:
@@ -455,10 +470,12 @@ class Rank:
         self._line.tell("Counted", time.monotonic(), step, True)
 
     def await_saves(self) -> None:
+        """Wait until a restart would find what this rank has saved in its completed steps."""
         if not self._boundaries.saves.paths:  # a save in the background would stall the training
             self._boundaries.await_agreement()
 
     def snapshot_taken(self, every: int, rereading_s: float, *, is_estimate: bool) -> None:
+        """Report a memory snapshot, the steps until the next, and how long a restart would read data to reach it."""
         self._line.tell("InMemory", every, round(rereading_s), is_estimate)
 
     def log(self, values: dict[str, float], step: int | None) -> None:
@@ -596,7 +613,7 @@ class Rank:
                 self._line.tell("SaveEnds", time.time_ns())
             if self._unread is not None:
                 table.SET_ASIDE.safely(self._unread.stepped)
-            self._tell_step(_steps_of(optimizer) if is_first else None)
+            self._tell_step(self.steps_of(optimizer) if is_first else None)
             self._boundaries.pass_one()
         if self._watch is not None:
             self._watch.stepped(optimizer, is_new=not self._stepped)
@@ -677,14 +694,6 @@ def _initialize_jax(
     count = int(os.environ["JAX_NUM_PROCESSES"]) if num_processes is None else num_processes
     own = int(os.environ["JAX_PROCESS_ID"]) if process_id is None else process_id
     return initialize(state, coordinator_address, count, own, *more, **named)
-
-
-def _steps_of(optimizer: Any) -> int | None:
-    """Return an optimizer's own step count, including restored steps, or None if it has none, like SGD."""
-    try:
-        return max(int(state["step"]) for state in optimizer.state.values() if "step" in state)
-    except Exception:  # its state may be anything
-        return None
 
 
 def _is_compiling() -> bool:

@@ -32,7 +32,7 @@ def batches(iterable: Iterable[T], /, *, every: int | None = None, **objects: An
 
 def _watch_loaders() -> None:
     """Watch loaders from now on, because ``batches(enumerate(loader))`` starts the loader before it calls ``batches``."""
-    if log.takes_snapshots() and "torch" in sys.modules:
+    if log.rank().takes_snapshots and "torch" in sys.modules:
         from distroml.runtime.script.inside.fronts.loops.data import passes
 
         passes.watch_early()

@@ -52,7 +52,7 @@ def epochs(first: Any, stop: Any = None, /, *, every: int | None = None, **objec
 
 
 def _may_be_marked() -> bool:
-    if not log.takes_snapshots() or "torch" not in sys.modules or has_elastic():
+    if not log.rank().takes_snapshots or "torch" not in sys.modules or has_elastic():
         return False
     with suppress(ImportError):  # a plain range needs nothing of torch
         from distroml.runtime.script.inside.fronts.loops import items

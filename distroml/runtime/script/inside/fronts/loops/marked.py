@@ -28,10 +28,10 @@ class Marked(Generic[T]):
                 f"a value of the type {type(iterable).__name__}."
             )
         self._iterable, self._options, self._is_read = iterable, options, False
-        self._own = self._items(sys._getframe(2)) if log.takes_snapshots() else None
+        self._own = self._items(sys._getframe(2)) if log.rank().takes_snapshots else None
 
     def __iter__(self) -> Iterator[T]:
-        if not log.takes_snapshots():
+        if not log.rank().takes_snapshots:
             return iter(self._iterable)
         if isinstance(self._iterable, Iterator):
             return iter(self._iterable if self._own is None else self._own)
@@ -42,7 +42,9 @@ class Marked(Generic[T]):
     def __next__(self) -> T:
         if self._own is None:
             self._own = (
-                self._items(sys._getframe(1)) if log.takes_snapshots() else iter(self._iterable)
+                self._items(sys._getframe(1))
+                if log.rank().takes_snapshots
+                else iter(self._iterable)
             )
         self._is_read = True
         return next(self._own)

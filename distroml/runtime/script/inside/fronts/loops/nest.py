@@ -228,7 +228,8 @@ class Nest:
 
     def _start_afresh(self) -> None:
         self._counted = self.updates.count
-        self._step = self._training.resume(log.steps_of(self._objects.optimizers.values()))
+        counts = map(log.rank().steps_of, self._objects.optimizers.values())
+        self._step = self._training.resume(max(filter(None, counts), default=0))
 
     # --- while it is dormant ---
 

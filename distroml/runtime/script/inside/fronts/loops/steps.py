@@ -14,7 +14,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from distroml.errors import DistroMLError
 from distroml.model.layout.obstacles import NoSnapshot, NotResumed, Obstacle, one_of
-from distroml.runtime.script.inside import controller, log, rehearsal
+from distroml.runtime.script.inside import controller, log
 from distroml.runtime.script.inside.fronts.loops import sites
 from distroml.runtime.script.inside.fronts.loops.data import first
 from distroml.runtime.script.inside.fronts.loops.options import Options
@@ -237,7 +237,7 @@ def _range_of(bounds: tuple[SupportsIndex, ...]) -> range:
 
 def _begin(call: _Call, epochs: Epochs | None) -> tuple[WarmLoop, Entry] | tuple[None, None]:
     """Set up memory snapshots, or report why that is impossible. All ranks decide the same."""
-    if not log.takes_snapshots():
+    if not log.rank().takes_snapshots:
         return None, None
     if (
         loop := controller.begin_loop("distroml.steps", call.every, _why_not_protected(epochs))
@@ -246,7 +246,7 @@ def _begin(call: _Call, epochs: Epochs | None) -> tuple[WarmLoop, Entry] | tuple
     if epochs is not None:
         epochs.track()
     if call.has_start:
-        rehearsal.may_resume_from_save()
+        log.rank().tell("PrefersSave")
     objects = ScriptObjects(call.objects, epochs)
     loop.protect(objects)
     signs = signs_of(objects.modules, _updates(call.objects)) if call.is_nested else None

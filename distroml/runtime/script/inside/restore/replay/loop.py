@@ -119,7 +119,7 @@ class Loop:
             log.fall_back(obstacle)
             self.recorder.withdraw(obstacle, self.member.holdings.journal)
             self.on_fall_back(obstacle)
-            log.count_steps(None)
+            log.rank().count_steps(None)
             self.member.leave()
             if snapshots is not None:
                 snapshots.trained.close()
@@ -133,7 +133,7 @@ class Loop:
             self.fall_back(NoReplay.SECOND_TRAINING())
         if self.obstacle:
             return
-        log.keep_saves()
+        log.rank().keep_saves()
         is_first = self._snapshots is None
         try:
             snapshots = self._snapshots = self._snapshots or Snapshots(
@@ -151,7 +151,7 @@ class Loop:
         self.member.stepped(step)
         self._say_why_copied(snapshots)
         if is_first:
-            log.caught_up()
+            log.rank().caught_up()
             self._say_limits(snapshots)
             if snapshots.size_bytes >= own_memory.WORTH_RELEASING_BYTES:
                 own_memory.trim_heap()  # return the memory that model-loading threads freed; steps never reuse it

@@ -124,7 +124,7 @@ class Session:
     def _begin(self, member: Member) -> Loop:
         self.member, self._pid, link.is_replayed = member, os.getpid(), True
         self.loop = loop = Loop(member, lambda: list(self.wrappers))
-        log.count_steps(lambda: loop.step + (self._updates > 0))
+        log.rank().count_steps(lambda: loop.step + (self._updates > 0))
         return loop
 
     def _meet_through(self, member: Member, address: str, timeout_s: float | None) -> bool:
@@ -294,7 +294,9 @@ class Session:
 
     def check_for_saves(self) -> None:
         is_training = self.loop is not None and self.loop.boundary != OPENING
-        if is_training and any(self._gather(bytes([log.has_saved()]), is_repeatable=False)):
+        if is_training and any(
+            self._gather(bytes([bool(log.rank().has_saved())]), is_repeatable=False)
+        ):
             self.before_save()
 
     def weights_loaded(self) -> None:
@@ -340,7 +342,7 @@ class Session:
         loop.exit()
         with suppress(DistroMLError, CollectiveBroken):  # the others are elsewhere, or gone
             self.meet(Kind.EXIT)  # compares the weights, so it precedes accepting a save
-            log.keep_saves()
+            log.rank().keep_saves()
             self.meet(Kind.EXIT)
             if not loop.obstacle:
                 loop.member.stepped(loop.step + (self._updates > 0))

@@ -137,26 +137,26 @@ class Reports:
     """What a ``Training`` tells its worker, and learns from it."""
 
     def begins(self, completed: Callable[[], int], *, is_resumed: bool) -> None:
-        log.count_steps(completed)
-        log.loop_resumes(completed())
+        log.rank().count_steps(completed)
+        log.rank().loop_resumes(completed())
 
     def stepped(self, step: int) -> None:
-        log.loop_stepped(step)
+        log.rank().loop_stepped(step)
 
     def ended(self) -> None:
-        log.count_steps(None)
-        log.loop_ended()
+        log.rank().count_steps(None)
+        log.rank().loop_ended()
 
     def snapshot_taken(self, pace: Pace, rereading_s: float) -> None:
         every = pace.every if pace.is_strict else max(2, pace.every)
-        log.snapshot_taken(every, rereading_s, is_estimate=not pace.is_known)
+        log.rank().snapshot_taken(every, rereading_s, is_estimate=not pace.is_known)
 
     def await_saves(self) -> None:
-        log.await_saves()
+        log.rank().await_saves()
 
     def is_at_risk(self) -> bool:
         """Return whether some part of the state has reported that a snapshot would lack it."""
-        return log.is_at_risk(_SOURCE)
+        return log.rank().is_at_risk(_SOURCE)
 
     def report(self, obstacle: Obstacle | None) -> None:
         report(obstacle)
@@ -193,8 +193,8 @@ class Training:
         """The group for the script's own thread, because another thread may be using the snapshots' group."""
         records = Records(directory, rank_info, self._snapshots.network)
         self.verifier = Verifier(records, self._peers, self.say)
-        self._background = BackgroundSaves(log.is_saving_in_background)
-        recorder = log.undo_log(rank_info.generation)
+        self._background = BackgroundSaves(log.rank().is_saving_in_background)
+        recorder = log.rank().undo_log(rank_info.generation)
         self._files = None if recorder is None else Files(recorder, self.agree)
         self._keeping = keeping.connect(rank_info, self._snapshots, self._peers)
         self._keep_tallies()
@@ -375,7 +375,7 @@ class Training:
                 places = self._review.places() if self.is_from_store else None
                 self._files.roll_back(saved, self._step, places)
             self.say(f"the state of step {label.step} comes from {self.source}")
-            log.tell_drill("restored")
+            log.rank().tell_drill("restored", "")
             self._review.apply(label.step)
             self._review.inherit()
             self._review.close()
@@ -629,7 +629,7 @@ class Training:
 
     def _go_without(self, obstacle: Obstacle) -> None:
         self.say(f"{obstacle}, so the script goes on from its own state")
-        log.tell_drill("dropped", obstacle.reason)
+        log.rank().tell_drill("dropped", obstacle.reason)
         self._snapshots.clear()
         if self._files:
             self._files.go_on()

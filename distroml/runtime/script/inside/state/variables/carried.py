@@ -99,7 +99,7 @@ class Variables:
         self._replaced: dict[Path, list[str]] = {}
         self._revision: tuple[Moves, set[Path]] | None = None
         """The variables that the last restoration into an edited script has found moved, and outdated."""
-        if (sources := log.sources()) is not None:
+        if (sources := log.rank().sources) is not None:
             credentials.learn({name: file.text for name, file in sources.files.copy().items()})
         if found := self._scan(lambda path: "top"):
             self._originals = Originals(_copied_whole(found))
@@ -212,7 +212,7 @@ class Variables:
                 self._adopted,
                 "the new process takes the lost one's values of {}"
                 + "; what it has opened or written under its own stays there"
-                * (not log.has_undo_log()),
+                * (not log.rank().has_undo_log),
             ),
             (
                 restoration.differing,
@@ -228,7 +228,7 @@ class Variables:
                 say(f"distroml: {text.format(_named(paths))}")
 
     def _note_settings(self, found: Found) -> None:
-        if log.sources() is None:
+        if log.rank().sources is None:
             return
         entries = self._watch.table.entries
         for variable in found:

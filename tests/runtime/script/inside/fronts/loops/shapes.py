@@ -49,7 +49,7 @@ def may_die(place, number):
     start, kills = int(os.environ["TORCHELASTIC_RESTART_COUNT"]), os.environ["KILLS"].split()
     if kills[start : start + 1] == [f"{place}:{number}"] and dist.get_rank() == start % 2:
         if "DISTROML_REHEARSE_AFTER" in os.environ:
-            if log.this_rank().is_dry:
+            if log.rank().is_dry:
                 return
             note("awaits its kill")
             while not os.path.exists(f"{os.environ['NOTES']} {start}"):

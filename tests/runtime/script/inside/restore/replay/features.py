@@ -127,7 +127,7 @@ def after_update(
     if "hidden_later" in features and next(_hidden["updates"]) == 8:
         model.last.bias.data.mul_(2)
     if "saves" in features and step == 7 and dist.get_rank() == 0:
-        log.has_saved, log.keep_saves = lambda: True, lambda: print("keeps a save")
+        log.rank().has_saved, log.rank().keep_saves = lambda: True, lambda: print("keeps a save")
     if "average" in features:
         model.frozen.weight.data.lerp_(model.middle.weight.data, 0.1)
     if "pruning" in features and step % 2:

@@ -31,7 +31,7 @@ def resume(monkeypatch):
 
     ``first`` and ``then`` are further globals of the first start and of the later ones.
     """
-    monkeypatch.setattr(log, "sources", lambda: SimpleNamespace(files={}))
+    monkeypatch.setattr(log.rank(), "sources", SimpleNamespace(files={}))
     monkeypatch.setattr(edit, "current", None)
     monkeypatch.setattr(translation, "moved", {})
 

@@ -236,7 +236,7 @@ class Verifier:
         if comparison is None or comparison.verdict is None:
             return
         if difference := verdicts.first_difference(comparison.verdict):
-            log.tell_drill("differs", difference)
+            log.rank().tell_drill("differs", difference)
         if comparison.verdict.findings or not comparison.is_kept:
             count, is_exact = len(self._peers.ranks), _has_exact_kernels()
             self._say(verdicts.line(comparison.verdict, comparison.step, count, is_exact=is_exact))

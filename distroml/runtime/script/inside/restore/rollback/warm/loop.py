@@ -98,7 +98,7 @@ class WarmLoop:
         link.taint.stop()
         rehearsal.begin_steps()
         if self._is_wanted:
-            rehearsal.watch_contacts()
+            log.rank().sandbox.watch()
 
     @property
     def training(self) -> Training:
@@ -166,7 +166,7 @@ class WarmLoop:
             assert self._orders is not None
             self._remove_hooks()
             self._training.close()
-            rehearsal.resume_after(self._orders.await_release)
+            log.rank().resume_after(self._orders.await_release)
         self._stays, link.on_error, self._looked_s = False, None, 0.0
         self._recoveries += 1
         if link.names:
@@ -242,7 +242,7 @@ class WarmLoop:
             self._add_hooks()
             self._stays = True
             training.is_discarded = link.on_error = self._survives
-            rehearsal.stays(can_stay=True)
+            log.rank().tell("Stays", True)
 
     def _why_not_staying(self) -> Obstacle | None:
         if self._recoveries >= MAX_RECOVERIES:
@@ -254,7 +254,7 @@ class WarmLoop:
             if self.is_dry:
                 rehearsal.refuse(obstacle)
             if self._is_wanted and self._recorded is not None:
-                rehearsal.stays(can_stay=False)
+                log.rank().tell("Stays", False)
             self._stays, link.on_error = False, None
         self._remove_hooks()
 
@@ -267,7 +267,7 @@ class WarmLoop:
             return False
         may_be_held = self._is_armed and is_peer_connection_error(str(error))
         if may_be_held:
-            rehearsal.lost_peer()
+            log.rank().tell("LostPeer")
         return self._orders.await_discard(HOLD_S * may_be_held)
 
     # --- after a failure ---
@@ -278,7 +278,7 @@ class WarmLoop:
             if obstacle := self._why_not_discarding():
                 rehearsal.refuse(obstacle)
             self.training.disconnect()
-            rehearsal.discard_step()
+            log.rank().sandbox.enter(may_use_device=True, is_training=True)
             link.detach()
 
     def _why_not_discarding(self) -> Obstacle | None:
@@ -286,7 +286,7 @@ class WarmLoop:
             return NotWarm.NO_LONGER_STAYS()
         if error := torch_compat.error_in_groups():
             return NotWarm.NCCL_ERROR(error=error)
-        if log.is_saving_in_background():
+        if log.rank().is_saving_in_background():
             return NotWarm.BACKGROUND_SAVE()
         return link.obstacle or self._why_not_staying()
 

@@ -60,7 +60,7 @@ class Verdict(NamedTuple):
 
 def end_setup(state: State) -> None:
     """Note the hyperparameters that the script has given its optimizers, before any other state is loaded."""
-    if (sources := log.sources()) is not None:
+    if (sources := log.rank().sources) is not None:
         sources.end_setup()
         hyperparameters.note(state.optimizers)
 
@@ -77,7 +77,7 @@ class Review:
     def __init__(
         self, peers: Peers, say: Callable[[str], None], state_directory: str | None
     ) -> None:
-        self._peers, self._say, self._sources = peers, say, log.sources()
+        self._peers, self._say, self._sources = peers, say, log.rank().sources
         self._state_directory = state_directory
         self.edit: Edit | None = None
         self._occasion, self._is_checked = Occasion(), False

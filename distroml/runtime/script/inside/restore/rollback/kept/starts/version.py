@@ -75,7 +75,7 @@ class Version(NamedTuple):
 
 def code_digest() -> str:
     """Return a short digest of the user's files that this process has read."""
-    if (sources := log.sources()) is None:
+    if (sources := log.rank().sources) is None:
         return ""
     files = sorted(
         (name, source.checksum)
