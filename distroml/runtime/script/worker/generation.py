@@ -37,12 +37,7 @@ from distroml.model.reports import (
 )
 from distroml.runtime.accelerators.health.device_errors import device_error_in, network_error_in
 from distroml.runtime.control.host_clock import host_time
-from distroml.runtime.control.messages import (
-    MAX_METRIC_NAMES,
-    Join,
-    Progress,
-    Rendezvous,
-)
+from distroml.runtime.control.messages import MAX_METRIC_NAMES, Join, Progress, Rendezvous
 from distroml.runtime.control.protocol import rendezvous_prefix
 from distroml.runtime.control.relay_wire import ADDRESS_VARIABLE
 from distroml.runtime.control.worker_side.barriers import NotMet

@@ -94,6 +94,21 @@ def settled_folders() -> tuple[str, ...]:
     return _STANDARD, _DISTROML, "/usr/lib/", "/lib/", *filter(is_in_environment, entries)
 
 
+def outwards(frame: FrameType | None) -> Iterator[FrameType]:
+    """Yield a frame, and then each of its callers."""
+    while frame is not None:
+        yield frame
+        frame = frame.f_back
+
+
+def frames() -> Iterator[FrameType]:
+    return outwards(sys._getframe(1))
+
+
+def module_of(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__"))
+
+
 def files() -> Iterator[str]:
     """Yield the source file of each stack frame, innermost first, skipping those of this package."""
     frame: FrameType | None = sys._getframe()
@@ -146,10 +161,7 @@ def is_runtime() -> bool:
 
 def is_runtime_thread(innermost: FrameType | None) -> bool:
     """Return whether a stack begins in DistroML's runtime, and has none of the user's code."""
-    paths = []
-    while innermost is not None:
-        paths.append(innermost.f_code.co_filename)
-        innermost = innermost.f_back
+    paths = [frame.f_code.co_filename for frame in outwards(innermost)]
     paths = [path for path in paths if not is_standard(path) and not path.startswith(_HERE)]
     return bool(paths) and paths[-1].startswith(_RUNTIME) and all(map(is_library, paths))
 

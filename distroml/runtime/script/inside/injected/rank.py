@@ -52,7 +52,6 @@ from .workdir.resume_option import ResumeOption
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
-    from types import FrameType
     from typing import Any, NoReturn
 
     from .evidence.watching.watch import Watch
@@ -636,22 +635,17 @@ def _own_thread() -> tuple[int, int]:
 def _needs_resume_argument() -> bool:
     """Return whether Hugging Face's Trainer runs this step in a script without ``get_last_checkpoint``."""
     in_trainer = False
-    frame: FrameType | None = sys._getframe()
-    while frame is not None:
-        if frame.f_globals.get("__name__") == "transformers.trainer":
+    for frame in callers.frames():
+        if callers.module_of(frame) == "transformers.trainer":
             in_trainer = True
         elif "get_last_checkpoint" in (*frame.f_globals, *frame.f_code.co_names):
             return False
-        frame = frame.f_back
     return in_trainer
 
 
 def _has_framework() -> bool:
     """Return whether Trainer, Lightning's Trainer or Accelerate makes this step."""
-    frame: FrameType | None = sys._getframe()
-    while frame is not None and not str(frame.f_globals.get("__name__")).startswith(_FRAMEWORKS):
-        frame = frame.f_back
-    return frame is not None
+    return any(callers.module_of(frame).startswith(_FRAMEWORKS) for frame in callers.frames())
 
 
 def _with_detachable_groups(meet: Callable[..., Any]) -> Callable[..., Any]:

@@ -39,32 +39,8 @@ from distroml.runtime.script.worker.processes.launcher_link import LogFiles
 from distroml.runtime.script.worker.processes.same_path import View
 from distroml.runtime.script.worker.processes.standby.priority import MAX_YIELDING_S, Yielding
 from distroml.runtime.script.worker.processes.torchrun_env import LATE, OF_PLACE
-from distroml.runtime.script.worker.progress.pipe import (
-    AtRisk,
-    CaughtUp,
-    Declared,
-    Elastic,
-    ElasticLoop,
-    Held,
-    Imported,
-    InMemory,
-    LostPeer,
-    Met,
-    News,
-    Observes,
-    PrefersSave,
-    ProgressPipe,
-    Recorded,
-    Refuses,
-    Saved,
-    Started,
-    Stays,
-    Trains,
-    Unguarded,
-    Waits,
-    Warm,
-    received,
-)
+from distroml.runtime.script.worker.progress import pipe
+from distroml.runtime.script.worker.progress.pipe import Held, Imported, News, ProgressPipe
 from distroml.spec.scripts import rehearsal_delay_s
 
 _STARTUP: Final = str(Path(line.__file__).with_name("startup"))
@@ -181,7 +157,7 @@ class Program:
         os.mkfifo(self.file(line.SURVIVOR_ORDERS), 0o600)
         self._orders = os.open(self.file(line.SURVIVOR_ORDERS), os.O_RDWR | os.O_NONBLOCK)
         self.has_lost_peer = False
-        self._recorded: Recorded | None = None
+        self._recorded: pipe.Recorded | None = None
         self._late: dict[str, str] = {}
         self._place: dict[str, str] = {}
         self.has_met = self.has_caught_up = self.is_elastic = False
@@ -191,7 +167,7 @@ class Program:
         self.new_risks: deque[Obstacle] = deque(maxlen=MAX_KINDS)
         """The risks that nobody has taken out yet, including those that were withdrawn since."""
         self.needs_resume_argument = self.has_framework = False
-        self.elastic_loop: ElasticLoop | None = None
+        self.elastic_loop: pipe.ElasticLoop | None = None
         self.snapshot_interval: int | None = None
         """The interval reported by ``InMemory``, or None unless the script restarts from memory."""
         self.rereading_s, self.is_interval_estimate = 0, False
@@ -352,59 +328,57 @@ class Program:
                 continue
             self._pending_messages.append(message)
             self.witness(message)
-            if isinstance(message, Started):
+            if isinstance(message, pipe.Started):
                 self.can_be_fenced |= message.pid == self.pid and _is_python(self.launch)
-            elif isinstance(message, Met):
+            elif isinstance(message, pipe.Met):
                 self.has_met = True
-            elif isinstance(message, CaughtUp):
+            elif isinstance(message, pipe.CaughtUp):
                 self.has_caught_up, self.first_boundary = True, message.step
-            elif isinstance(message, AtRisk):
-                self.risk = received(message.obstacle)
+            elif isinstance(message, pipe.AtRisk):
+                self.risk = pipe.received(message.obstacle)
                 self.new_risks += filter(None, [self.risk])
-            elif isinstance(message, Trains):
+            elif isinstance(message, pipe.Trains):
                 self.needs_resume_argument = message.needs_resume_argument
                 self.has_framework = message.has_framework
-            elif isinstance(message, ElasticLoop):
+            elif isinstance(message, pipe.ElasticLoop):
                 self.elastic_loop = message
-            elif isinstance(message, Saved | Declared):
+            elif isinstance(message, pipe.Saved | pipe.Declared):
                 self.has_saved_since_snapshot = True
-            elif isinstance(message, PrefersSave):
+            elif isinstance(message, pipe.PrefersSave):
                 self.prefers_save = True
-            elif isinstance(message, LostPeer):
+            elif isinstance(message, pipe.LostPeer):
                 self.has_lost_peer = True
-            elif isinstance(message, Stays):
+            elif isinstance(message, pipe.Stays):
                 self.can_stay = message.can_stay
-            elif isinstance(message, InMemory):
+            elif isinstance(message, pipe.InMemory):
                 self.has_saved_since_snapshot = self.has_lost_peer = False
-                self.snapshot_interval, self.rereading_s = (
-                    message.every_n_steps,
-                    message.rereading_s,
-                )
+                self.snapshot_interval = message.every_n_steps
+                self.rereading_s = message.rereading_s
                 self.is_interval_estimate = message.is_estimate
-            elif isinstance(message, Observes):
+            elif isinstance(message, pipe.Observes):
                 self.observed = Observed(message.front, message.name, message.sharding)
-            elif isinstance(message, Elastic):
+            elif isinstance(message, pipe.Elastic):
                 self.is_elastic = True
-            elif isinstance(message, Waits):
+            elif isinstance(message, pipe.Waits):
                 self.waits_before = message.before
                 self.stop_yielding()
             elif isinstance(message, Held):
                 self.held = message
-            elif isinstance(message, Unguarded):
+            elif isinstance(message, pipe.Unguarded):
                 self.why_unguarded = message.reason
-            elif isinstance(message, Warm):
+            elif isinstance(message, pipe.Warm):
                 self.is_warm = True
                 self.stop_yielding()
-            elif isinstance(message, Refuses):
-                self.refusal = self.refusal or received(message.obstacle)
-            elif isinstance(message, Recorded):
+            elif isinstance(message, pipe.Refuses):
+                self.refusal = self.refusal or pipe.received(message.obstacle)
+            elif isinstance(message, pipe.Recorded):
                 self._recorded = message
 
     def take_recording(self) -> Recording | Obstacle | None:
         """Return the script's new recording, or why it has none, or None if it has said nothing since the last call."""
         recorded, self._recorded = self._recorded, None
         if recorded is None or recorded.obstacle:
-            return received(recorded.obstacle) if recorded else None
+            return pipe.received(recorded.obstacle) if recorded else None
         try:
             return Recording(self.file(line.RECORDING).read_bytes(), self._late)
         except OSError as error:

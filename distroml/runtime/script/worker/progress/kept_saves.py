@@ -10,14 +10,7 @@ import msgspec
 
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.script.inside.injected.line import RESTART
-from distroml.runtime.script.worker.progress.pipe import (
-    News,
-    Notice,
-    NoticeIsDue,
-    ProgressPipe,
-    StartsOver,
-    Trains,
-)
+from distroml.runtime.script.worker.progress import pipe
 from distroml.runtime.workspace.external.history import History, RestartOrders
 from distroml.runtime.workspace.workdir.detection.leases import file_time_ns
 
@@ -58,27 +51,27 @@ class KeptSaves:
         )
         return {RESTART: msgspec.json.encode(orders).decode()}
 
-    def hear(self, message: News) -> None:
+    def hear(self, message: pipe.News) -> None:
         match message:
-            case Trains(at_ns=at_ns):
+            case pipe.Trains(at_ns=at_ns):
                 self._history.stepped(at_ns)
                 self._may_resume = False
-            case StartsOver(began_ns=began_ns, is_over=is_over):
+            case pipe.StartsOver(began_ns=began_ns, is_over=is_over):
                 self._history.started(began_ns, is_over=is_over)
                 carried, self._carried = self._carried, []
                 self._waiting += carried * is_over
                 if carried and is_over:
                     self._print()
-            case Notice(text=text, is_due=is_due):
+            case pipe.Notice(text=text, is_due=is_due):
                 self._waiting = [*self._waiting, text + self._remark][:MAX_WAITING_NOTICES]
                 if is_due:
                     self._print()
-            case NoticeIsDue(is_due=True):
+            case pipe.NoticeIsDue(is_due=True):
                 self._print()
-            case NoticeIsDue():
+            case pipe.NoticeIsDue():
                 self._waiting.clear()
 
-    def end(self, pipe: ProgressPipe, *, has_failed: bool = False) -> None:
+    def end(self, pipe: pipe.ProgressPipe, *, has_failed: bool = False) -> None:
         """Print what a script that has ended had still to say."""
         pipe.read()
         if has_failed and self._may_resume:

@@ -6,6 +6,8 @@ import contextlib
 import fcntl
 import os
 from collections.abc import Callable
+from functools import reduce
+from operator import or_
 from pathlib import Path
 from typing import Annotated
 
@@ -33,17 +35,17 @@ def received(told: _Told | None) -> Obstacle | None:
     return obstacles.named(*told) if isinstance(told, tuple) else told
 
 
-class _News(Struct, frozen=True, tag=True, array_like=True):
-    pass
+class News(Struct, frozen=True, tag=True, array_like=True):
+    """A script's message. Each subclass is one kind."""
 
 
-class Started(_News, frozen=True):
+class Started(News, frozen=True):
     """An interpreter has loaded the reporting hooks."""
 
     pid: int
 
 
-class Imported(_News, frozen=True):
+class Imported(News, frozen=True):
     """A process of the script has read a file of the user's code. The times are on the file system's clock."""
 
     name: str
@@ -59,13 +61,13 @@ class Imported(_News, frozen=True):
         return has_changed and not earlier.is_fresh
 
 
-class Waits(_News, frozen=True):
+class Waits(News, frozen=True):
     """A standby process is blocked until its release, before the action described by ``before``."""
 
     before: str
 
 
-class Held(_News, frozen=True):
+class Held(News, frozen=True):
     """The kernel holds a standby process in native code, before the effect that ``reason`` describes."""
 
     reason: str
@@ -73,51 +75,51 @@ class Held(_News, frozen=True):
     """The module that it was preloading, or "" if the script itself has led there."""
 
 
-class Unguarded(_News, frozen=True):
+class Unguarded(News, frozen=True):
     """A standby process cannot be guarded, and therefore runs none of the user's code."""
 
     reason: str
 
 
-class Recorded(_News, frozen=True):
+class Recorded(News, frozen=True):
     """The script has written the recording against which a standby process can rehearse, unless there is an obstacle."""
 
     obstacle: _Told | None = None
 
 
-class Warm(_News, frozen=True):
+class Warm(News, frozen=True):
     """A process has come to a step boundary without the other ranks, and waits there for a generation."""
 
 
-class Stays(_News, frozen=True):
+class Stays(News, frozen=True):
     """Whether a loop could stay in its process after a failure."""
 
     can_stay: bool
 
 
-class PrefersSave(_News, frozen=True):
+class PrefersSave(News, frozen=True):
     """A restart would begin the script's loop at its own save, if that is newer than the snapshot."""
 
 
-class LostPeer(_News, frozen=True):
+class LostPeer(News, frozen=True):
     """A loop's connection to another rank has failed. It waits briefly for the generation to end, so that it can stay."""
 
 
-class Refuses(_News, frozen=True):
+class Refuses(News, frozen=True):
     """A process that rehearses or discards a step has ended, because it could not go on without harm."""
 
     obstacle: _Told
 
 
-class Meets(_News, frozen=True):
+class Meets(News, frozen=True):
     """The script is waiting for the other ranks in ``init_process_group``."""
 
 
-class Met(_News, frozen=True):
+class Met(News, frozen=True):
     """The script has returned from ``init_process_group``, or has imported JAX or TensorFlow."""
 
 
-class Stepped(_News, frozen=True):
+class Stepped(News, frozen=True):
     """The script's optimizers have made a step."""
 
     monotonic_s: float
@@ -126,7 +128,7 @@ class Stepped(_News, frozen=True):
     pid: int = 0
 
 
-class Trains(_News, frozen=True):
+class Trains(News, frozen=True):
     """The script has made its first step, at ``at_ns`` on the file system's clock."""
 
     at_ns: int
@@ -134,7 +136,7 @@ class Trains(_News, frozen=True):
     has_framework: bool = False
 
 
-class SaveBegins(_News, frozen=True):
+class SaveBegins(News, frozen=True):
     """The training thread has started to serialize state, for the first time since its last step."""
 
     at_ns: int
@@ -142,20 +144,20 @@ class SaveBegins(_News, frozen=True):
     """The current step if the script's loop counts steps itself, or None."""
 
 
-class SaveEnds(_News, frozen=True):
+class SaveEnds(News, frozen=True):
     """The script has made its first step since ``SaveBegins``."""
 
     at_ns: int
 
 
-class Declared(_News, frozen=True):
+class Declared(News, frozen=True):
     """The script has called ``distroml.saved``."""
 
     at_ns: int
     step: _Step | None
 
 
-class Saved(_News, frozen=True):
+class Saved(News, frozen=True):
     """``torch.save`` has written a file, or a distributed checkpoint has got its metadata."""
 
     modified_ns: int
@@ -164,13 +166,13 @@ class Saved(_News, frozen=True):
     """The number of steps made while the checkpoint was written in the background."""
 
 
-class Loaded(_News, frozen=True):
+class Loaded(News, frozen=True):
     """Torch has loaded a checkpoint file with this modification time."""
 
     modified_ns: int
 
 
-class Logged(_News, frozen=True):
+class Logged(News, frozen=True):
     """One value of ``distroml.log``."""
 
     step: _Step | None
@@ -178,7 +180,7 @@ class Logged(_News, frozen=True):
     value: float
 
 
-class FallsBack(_News, frozen=True):
+class FallsBack(News, frozen=True):
     """The script has disabled recovery in place, although the job requests it."""
 
     obstacle: _Told
@@ -186,19 +188,19 @@ class FallsBack(_News, frozen=True):
     """The number of steps that the script's loop had counted, or None if it had not started."""
 
 
-class AtRisk(_News, frozen=True):
+class AtRisk(News, frozen=True):
     """A failure would currently restart the script. None withdraws the report."""
 
     obstacle: _Told | None
 
 
-class CaughtUp(_News, frozen=True):
+class CaughtUp(News, frozen=True):
     """The script has the state of a job that recovers in place, and could send it to a replacement process."""
 
     step: _Step | None = None
 
 
-class Observes(_News, frozen=True):
+class Observes(News, frozen=True):
     """The script's controller has learned more about it. The fields are as in ``Observed``."""
 
     front: Front
@@ -206,18 +208,18 @@ class Observes(_News, frozen=True):
     sharding: str
 
 
-class Elastic(_News, frozen=True):
+class Elastic(News, frozen=True):
     """The script uses ``distroml.elastic``, which has its own recovery."""
 
 
-class ElasticLoop(_News, frozen=True):
+class ElasticLoop(News, frozen=True):
     """The loop of ``distroml.elastic`` begins. The fields are as in ``ScriptFact``."""
 
     has_pieces: bool
     copy_every_n_steps: _Step
 
 
-class InMemory(_News, frozen=True):
+class InMemory(News, frozen=True):
     """The script takes a memory snapshot every ``every_n_steps`` steps; 0 means that it has none yet."""
 
     every_n_steps: _Step
@@ -227,7 +229,7 @@ class InMemory(_News, frozen=True):
     """Whether the interval has yet to be measured."""
 
 
-class Counted(_News, frozen=True):
+class Counted(News, frozen=True):
     """The step count of a loop that restarts from memory, sent when it starts and after each step."""
 
     monotonic_s: float
@@ -235,27 +237,27 @@ class Counted(_News, frozen=True):
     has_stepped: bool
 
 
-class StartsOver(_News, frozen=True):
+class StartsOver(News, frozen=True):
     """Whether the start that began at ``began_ns`` has made its first step without reading one of the run's saves."""
 
     began_ns: Annotated[int, Meta(ge=0, lt=2**62)]
     is_over: bool
 
 
-class Notice(_News, frozen=True):
+class Notice(News, frozen=True):
     """A message for the terminal of ``distroml-run``. One that is not due waits for ``NoticeIsDue`` or the script's end."""
 
     text: str
     is_due: bool
 
 
-class NoticeIsDue(_News, frozen=True):
+class NoticeIsDue(News, frozen=True):
     """The waiting notices are to be printed now, or else dropped."""
 
     is_due: bool
 
 
-class Checked(_News, frozen=True):
+class Checked(News, frozen=True):
     """What the script knows about its losses and weights. The other fields are as in ``Numerics``."""
 
     count: _Step | None
@@ -265,13 +267,13 @@ class Checked(_News, frozen=True):
     is_settled: bool
 
 
-class Paced(_News, frozen=True):
+class Paced(News, frozen=True):
     """The script has completed a stretch of steps."""
 
     pace: Pace
 
 
-class Raises(_News, frozen=True):
+class Raises(News, frozen=True):
     """An exception is on its way out of a process. The fields are as in ``Raised``."""
 
     pid: int
@@ -282,66 +284,26 @@ class Raises(_News, frozen=True):
     """Whether it has reached the top of the script or ended its process group. A mere ``sys.exit`` may be caught."""
 
 
-class Returned(_News, frozen=True):
+class Returned(News, frozen=True):
     """An interpreter is exiting, and no exception has reached the top of its script."""
 
     pid: int
 
 
-class Appends(_News, frozen=True):
+class Appends(News, frozen=True):
     """The script has opened a file to append to it, which ``is_old`` if it was last written before this start."""
 
     path: str
     is_old: bool
 
 
-class WriteFailed(_News, frozen=True):
+class WriteFailed(News, frozen=True):
     """A write to this file system has failed just now."""
 
     disk: Disk
 
 
-News = (
-    Started
-    | Raises
-    | Returned
-    | Appends
-    | WriteFailed
-    | Imported
-    | Waits
-    | Recorded
-    | Warm
-    | Stays
-    | PrefersSave
-    | LostPeer
-    | Held
-    | Unguarded
-    | Refuses
-    | Meets
-    | Met
-    | Stepped
-    | Trains
-    | SaveBegins
-    | SaveEnds
-    | Declared
-    | Saved
-    | Loaded
-    | Logged
-    | FallsBack
-    | AtRisk
-    | CaughtUp
-    | Observes
-    | Elastic
-    | ElasticLoop
-    | InMemory
-    | Counted
-    | StartsOver
-    | Notice
-    | NoticeIsDue
-    | Checked
-    | Paced
-)
-_decoder: JsonDecoder[News] = JsonDecoder(News, strict=False)
+_decoder: JsonDecoder[News] = JsonDecoder(reduce(or_, News.__subclasses__()), strict=False)
 
 
 class ProgressPipe:

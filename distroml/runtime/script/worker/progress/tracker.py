@@ -20,31 +20,9 @@ from distroml.runtime.control.messages import MetricRecord
 from distroml.runtime.control.worker_side.data_waits import DATA_WAIT
 from distroml.runtime.control.worker_side.step_clock import StepClock
 from distroml.runtime.script.inside.log import LAST_STEP
+from distroml.runtime.script.worker.progress import pipe
 from distroml.runtime.script.worker.progress.metrics import Reading
 from distroml.runtime.script.worker.progress.metrics.pending import PendingValues
-from distroml.runtime.script.worker.progress.pipe import (
-    Appends,
-    CaughtUp,
-    Checked,
-    Counted,
-    Declared,
-    FallsBack,
-    Loaded,
-    Logged,
-    Meets,
-    Met,
-    News,
-    Notice,
-    NoticeIsDue,
-    Paced,
-    SaveBegins,
-    Saved,
-    SaveEnds,
-    Started,
-    Stepped,
-    Trains,
-    received,
-)
 from distroml.runtime.script.worker.progress.saves import SaveTimes
 from distroml.runtime.script.worker.progress.warnings import WarningEvidence
 
@@ -150,55 +128,55 @@ class ScriptProgress:
         if lap_s is not None:
             self._waited_s = (self._waited_s or 0.0) + lap_s
 
-    def apply_messages(self, messages: Iterable[News], now_s: float) -> None:
+    def apply_messages(self, messages: Iterable[pipe.News], now_s: float) -> None:
         """Update the progress from the messages of the script's processes."""
         for message in messages:
             match message:
-                case Stepped():
+                case pipe.Stepped():
                     self._on_step(message)
-                case Counted(step=step, has_stepped=False):
+                case pipe.Counted(step=step, has_stepped=False):
                     self.step = self.resume_step = step
-                case Counted(monotonic_s=at_s, step=step):
+                case pipe.Counted(monotonic_s=at_s, step=step):
                     self.step, self.counted = step, True
                     self.stepped_s = self.stepped_s or at_s
                     self._record_step_time(self.last_step_s, at_s)
                     self.last_step_s = at_s
-                case Logged(step=step, name=name, value=value):
+                case pipe.Logged(step=step, name=name, value=value):
                     self._add(Source.LOG, step, {name: value}, now_s)
-                case Appends(path=path, is_old=is_old):
+                case pipe.Appends(path=path, is_old=is_old):
                     if is_old and path in self.appended and self._restarted:
                         self.appended_again = (*self.appended_again, path)[:MAX_SAVES]
                     if len(self.appended) < MAX_NAMES:
                         self.appended.add(path)
-                case Checked():
+                case pipe.Checked():
                     self.warnings.checked(message, self.step, now_s)
-                case Paced():
+                case pipe.Paced():
                     self.warnings.paced(message)
-                case CaughtUp():
+                case pipe.CaughtUp():
                     self._has_caught_up = True
-                case Started():
+                case pipe.Started():
                     self._is_python = True
-                case FallsBack(obstacle=obstacle, step=step):
+                case pipe.FallsBack(obstacle=obstacle, step=step):
                     if step and not self.fallback:  # the loop's last report may be steps behind
                         self.follow(step, now_s)
-                    self.fallback = self.fallback or received(obstacle)
-                case Notice(is_due=True) | NoticeIsDue(is_due=True):
+                    self.fallback = self.fallback or pipe.received(obstacle)
+                case pipe.Notice(is_due=True) | pipe.NoticeIsDue(is_due=True):
                     self.has_ignored_saves = True
-                case Meets():
+                case pipe.Meets():
                     self.has_process_group, self.meets_since_s = True, now_s
-                case Met():
+                case pipe.Met():
                     self._met, self.meets_since_s = True, None
-                case Trains(at_ns=at_ns):
+                case pipe.Trains(at_ns=at_ns):
                     self.save_times.first_step(at_ns)
-                case SaveBegins(at_ns=at_ns, step=step):
+                case pipe.SaveBegins(at_ns=at_ns, step=step):
                     self.save_times.begin(at_ns, step or self.step or None)
-                case SaveEnds(at_ns=at_ns):
+                case pipe.SaveEnds(at_ns=at_ns):
                     self.save_times.end(at_ns)
-                case Declared(at_ns=at_ns, step=step):
+                case pipe.Declared(at_ns=at_ns, step=step):
                     self.save_times.declare(at_ns, step or self.step or None)
-                case Saved(modified_ns=modified_ns, step=step) if step or self.counted:
+                case pipe.Saved(modified_ns=modified_ns, step=step) if step or self.counted:
                     self.learn({modified_ns: step or self.step - message.steps_ago})
-                case Loaded(modified_ns=modified_ns) if not self.counted:
+                case pipe.Loaded(modified_ns=modified_ns) if not self.counted:
                     self.has_loaded = True
                     self.resume_step = self.saves.get(modified_ns, self.resume_step)
         self.timing = self._clock.timing()
@@ -244,7 +222,7 @@ class ScriptProgress:
         pending, self._pending = self._pending, PendingValues()
         return pending.records(at)
 
-    def _on_step(self, message: Stepped) -> None:
+    def _on_step(self, message: pipe.Stepped) -> None:
         # Processes that a script has started itself make each step together.
         together = bool(self._stepping) and message.pid not in self._stepping
         self._stepping = {message.pid, *self._stepping} if together else {message.pid}

@@ -7,7 +7,8 @@ A new framework needs a row in ``FRAMEWORKS``, and a folder whose ``install`` ho
 2. lists its models, optimizers and other state in one ``Inventory``;
 3. calls ``controller.step_boundary`` before each step, and ``end_of_training`` after the last;
 4. skips ahead to the step and position that ``controller.steer`` returns, if it returns any;
-5. calls ``before_save`` before a checkpoint, and passes each choice that depends on existing files through ``decide``.
+5. calls ``before_save`` before a checkpoint, or ``check_for_saves`` before each boundary if the script saves by itself;
+6. passes each choice that depends on existing files through ``decide``.
 
 A loader's position is part of the inventory, and ``state.loaders`` tracks it. Hooks belong to the feature ``IN_PLACE``, and
 each is listed in ``injected.hooks.table``.

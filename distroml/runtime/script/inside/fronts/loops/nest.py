@@ -39,9 +39,7 @@ from distroml.runtime.script.inside.fronts.loops.loop import (
 )
 from distroml.runtime.script.inside.fronts.loops.options import Options
 from distroml.runtime.script.inside.fronts.loops.resuming import dry
-from distroml.runtime.script.inside.fronts.loops.resuming.fast_forward import (
-    FastForward,
-)
+from distroml.runtime.script.inside.fronts.loops.resuming.fast_forward import FastForward
 from distroml.runtime.script.inside.fronts.loops.rounds import signs_of
 from distroml.runtime.script.inside.fronts.loops.sites import Site
 from distroml.runtime.script.inside.fronts.loops.updates import Updates
@@ -264,9 +262,7 @@ class Nest:
             )
             if is_first and is_followed:
                 self._end_setup()
-        except (
-            Exception
-        ):  # the script has not asked for snapshots, so no trouble with them may fail it
+        except Exception:  # the script has not asked for snapshots, so they must not fail it
             is_followed = False
         if not is_followed:
             loop.is_plain = True

@@ -82,17 +82,21 @@ def locate(marked: Container[Statement | None] = ()) -> Site:
     # Generators, such as that of a progress bar, only pass the request on.
     askers = [pair for pair in frames if not pair[1].f_code.co_flags & inspect.CO_GENERATOR]
     depth, asker = (askers or frames)[-1]
-    is_for = _layout(asker.f_code, asker.f_lasti).is_at_for
     return Site(
         tuple(
             (log.file_of(frame), frame.f_code.co_qualname, frame.f_lineno) for _, frame in frames
         ),
         _place(asker, asker.f_lineno),
-        (depth, asker.f_code, asker.f_lasti) if is_for else None,
+        (depth, asker.f_code, asker.f_lasti) if is_at_for(asker) else None,
         within,
         rounds,
         may_repeat,
     )
+
+
+def is_at_for(frame: FrameType) -> bool:
+    """Return whether ``frame`` is in a ``for`` statement that is fetching its next item."""
+    return _layout(frame.f_code, frame.f_lasti).is_at_for
 
 
 def is_asking(site: Site | None) -> bool:

@@ -18,11 +18,7 @@ from distroml.runtime.script.inside import controller, log
 from distroml.runtime.script.inside.fronts.loops import sites
 from distroml.runtime.script.inside.fronts.loops.data import first
 from distroml.runtime.script.inside.fronts.loops.options import Options
-from distroml.runtime.script.inside.fronts.loops.rounds import (
-    Entry,
-    signs_of,
-    why_another,
-)
+from distroml.runtime.script.inside.fronts.loops.rounds import Entry, signs_of, why_another
 from distroml.runtime.script.inside.fronts.loops.sites import Site
 from distroml.runtime.script.inside.restore.rollback.training import Training
 from distroml.runtime.script.inside.restore.rollback.warm.loop import WarmLoop

@@ -7,7 +7,6 @@ describes the records.
 from __future__ import annotations
 
 import atexit
-import contextlib
 import ctypes
 import gc
 import hashlib
@@ -247,13 +246,7 @@ class Recorder:
         return any("state" not in vars(optimizer) for optimizer in self._optimizers)
 
     def _count_updates(self) -> int:
-        counts = [0]
-        for optimizer in self._optimizers:
-            with contextlib.suppress(Exception):  # its state may be anything
-                counts += [
-                    int(state["step"]) for state in optimizer.state.values() if "step" in state
-                ]
-        return max(counts)
+        return max(filter(None, map(self._hooks.steps_of, self._optimizers)), default=0)
 
     def _whole_digest(self) -> str:
         gc.collect()  # whether a discarded optimizer counts must not depend on chance

@@ -17,7 +17,7 @@ import sys
 import warnings
 import weakref
 
-from ..callers import is_library, is_standard
+from ..callers import frames, is_library, is_standard, module_of
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -83,7 +83,7 @@ class Observer:
         return {
             "file": os.fsencode(_relative(path, self._code)).decode(errors="replace"),
             "line": frame.f_lineno,
-            "package": _module_of(frame).partition(".")[0],
+            "package": module_of(frame).partition(".")[0],
             "is_library": is_library(code.co_filename),
             "loops": loops,
             "values": {name: self._mark(value) for name, value in found.items()},
@@ -130,16 +130,12 @@ def parse(source: str | bytes) -> ast.Module:
 
 
 def _frames() -> Iterator[FrameType]:
-    frame: FrameType | None = sys._getframe()
-    while frame is not None and _module_of(frame) not in _STARTERS:
-        package = _module_of(frame).partition(".")[0]
+    for frame in frames():
+        if module_of(frame) in _STARTERS:
+            return
+        package = module_of(frame).partition(".")[0]
         if package not in _WITHOUT_LOOPS and not is_standard(frame.f_code.co_filename):
             yield frame
-        frame = frame.f_back
-
-
-def _module_of(frame: FrameType) -> str:
-    return str(frame.f_globals.get("__name__"))
 
 
 @functools.lru_cache(1024)

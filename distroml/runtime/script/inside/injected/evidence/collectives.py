@@ -10,6 +10,8 @@ import re
 import sys
 import time
 
+from .. import callers
+
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Container
@@ -93,13 +95,12 @@ def summary(
     return {"groups": groups[:MAX_GROUPS], "peers": sorted(peers), "entered_ago_s": entered_ago_s}
 
 
-def peers_in(frame: FrameType | None) -> list[int]:
+def peers_in(innermost: FrameType | None) -> list[int]:
     """Return the rank that a stack's ``send`` or ``recv`` waits for. The Flight Recorder omits those of Gloo."""
-    while frame is not None:
+    for frame in callers.outwards(innermost):
         if frame.f_code.co_name in ("send", "recv") and frame.f_globals.get("__name__") == _C10D:
             peer = frame.f_locals.get("dst" if frame.f_code.co_name == "send" else "src")
             return [peer] if isinstance(peer, int) else []
-        frame = frame.f_back
     return []
 
 

@@ -160,11 +160,8 @@ def _frames_of(trace: TracebackType | None) -> list[tuple[str, int, str]]:
 
 
 def _stack_at(frame: FrameType | None) -> list[tuple[str, int, str]]:
-    frames = []
-    while frame is not None:
-        frames.append((frame.f_code.co_filename, frame.f_lineno, frame.f_code.co_name))
-        frame = frame.f_back
-    return frames[::-1]
+    frames = [*callers.outwards(frame)][::-1]
+    return [(each.f_code.co_filename, each.f_lineno, each.f_code.co_name) for each in frames]
 
 
 def _quoted(frames: list[tuple[str, int, str]]) -> str:

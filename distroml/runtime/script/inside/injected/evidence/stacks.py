@@ -169,9 +169,7 @@ def _threads() -> dict[int, Any]:
 
 
 def _places(frame: FrameType | None) -> Iterator[tuple[FrameType, int]]:
-    while frame is not None:
-        yield frame, frame.f_lineno
-        frame = frame.f_back
+    return ((outer, outer.f_lineno) for outer in callers.outwards(frame))
 
 
 def _thread_text(ident: int, name: str, places: Iterable[tuple[FrameType, int]]) -> str:

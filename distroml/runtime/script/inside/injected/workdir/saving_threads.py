@@ -15,12 +15,13 @@ import sys
 import threading
 import time
 
+from .. import callers
 from ..hooks.table import SAVES
 from . import events
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable
     from types import FrameType
 
     from .events import Event
@@ -113,7 +114,7 @@ class SavingThreads:
         # Drop this thread's frame, which would keep all others alive in a reference cycle.
         del innermost[threading.get_ident()]
         for thread, save in saves.items():
-            stack = list(_outwards(innermost.get(thread)))
+            stack = list(callers.outwards(innermost.get(thread)))
             if save.function not in stack or any(map(_waits_for_work, stack)):
                 if self._saves.get(thread) is save:
                     self._saves.pop(thread, None)
@@ -122,7 +123,7 @@ class SavingThreads:
         self._tell_all()
 
     def _note(self, thread: int, path: str) -> None:
-        stack = _outwards(sys._getframe())
+        stack = callers.frames()
         *_, function = (frame for frame in stack if frame.f_globals.get("__name__") not in _RUNNERS)
         save = self._saves.get(thread)
         if save is None or save.function is not function:
@@ -149,16 +150,10 @@ class SavingThreads:
             self._tell([*others, *(self.trainers_save or ())])
 
 
-def _outwards(frame: FrameType | None) -> Iterator[FrameType]:
-    while frame is not None:
-        yield frame
-        frame = frame.f_back
-
-
 def _waits_for_work(frame: FrameType) -> bool:
     return frame.f_code is queue.Queue.get.__code__
 
 
 def _is_in_torch_save() -> bool:
-    names = (frame.f_globals.get("__name__") for frame in _outwards(sys._getframe()))
+    names = (frame.f_globals.get("__name__") for frame in callers.frames())
     return "torch.serialization" in names

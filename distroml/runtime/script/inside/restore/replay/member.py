@@ -47,11 +47,7 @@ from distroml.runtime.script.inside.restore.replay.collectives.journal import (
 )
 from distroml.runtime.script.inside.restore.replay.collectives.transport import Transport
 from distroml.runtime.script.inside.restore.replay.recovery.holdings import WORLD, Holdings, Part
-from distroml.runtime.script.inside.restore.replay.recovery.plan import (
-    RankSummary,
-    Resume,
-    plan,
-)
+from distroml.runtime.script.inside.restore.replay.recovery.plan import RankSummary, Resume, plan
 from distroml.runtime.script.inside.restore.replay.snapshots.snapshot import Snapshots
 from distroml.runtime.script.inside.state.capture.digests import checksum_of
 from distroml.runtime.training.communication.backends.gloo import SLOWEST_TIMEOUT_S, RankGroup

@@ -8,9 +8,7 @@ from distroml.model.layout.obstacles import NotWarm, Obstacle
 from distroml.runtime.script.inside import rehearsal
 from distroml.runtime.script.inside.groups.detachable.link import link
 from distroml.runtime.script.inside.groups.recorded import Recording
-from distroml.runtime.script.inside.restore.replay.collectives.journal import (
-    Journal,
-)
+from distroml.runtime.script.inside.restore.replay.collectives.journal import Journal
 from distroml.runtime.script.inside.restore.replay.snapshots.snapshot import Snapshots
 from distroml.runtime.script.inside.state.capture import pickling
 from distroml.runtime.training.recovery.striped_transfer import STRIPED_TENSOR_BYTES

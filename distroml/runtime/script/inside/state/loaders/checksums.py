@@ -11,10 +11,7 @@ import numpy as np
 from torch import Tensor
 
 from distroml.runtime.script.inside.state.capture.digests import sum_of_words
-from distroml.runtime.training.state.values.tensor_bytes import (
-    flat_bytes,
-    why_not_storable,
-)
+from distroml.runtime.training.state.values.tensor_bytes import flat_bytes, why_not_storable
 from distroml.runtime.training.state.values.variables import native
 
 MAX_CRC_BYTES = 2**20

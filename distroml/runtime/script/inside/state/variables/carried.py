@@ -161,9 +161,9 @@ class Variables:
         entries = {
             path: later.get(path, entry) if entry.parts is None and entry.form != "alias" else entry
             for path, entry in _entries_at(mark).items()
-            if not _is_within(path, but)
+            if not is_within(path, but)
         }
-        entries |= {path: entry for path, entry in later.items() if _is_within(path, but)}
+        entries |= {path: entry for path, entry in later.items() if is_within(path, but)}
         self._restore(
             state or {"logs": {}, "replaced": [], "clock_s": self._clock_s, "pid": 0}, entries
         )
@@ -350,7 +350,7 @@ def _entries_at(mark: Mark) -> dict[Path, Entry]:
     return entries_in(ByteLog("", mark))
 
 
-def _is_within(path: Path, paths: Container[Path]) -> bool:
+def is_within(path: Path, paths: Container[Path]) -> bool:
     return any(path[:end] in paths for end in range(1, len(path) + 1))
 
 

@@ -20,6 +20,7 @@ from distroml.runtime.control.worker_side.error_text import clip
 from distroml.runtime.script.inside.injected import line
 from distroml.runtime.script.inside.injected.evidence import disks
 from distroml.runtime.script.worker.processes.program import Program
+from distroml.runtime.script.worker.progress import pipe
 from distroml.runtime.script.worker.progress.ends.memory import NOTICED_S, MemoryWatch
 from distroml.runtime.script.worker.progress.ends.texts import (
     crashed_thread,
@@ -27,16 +28,6 @@ from distroml.runtime.script.worker.progress.ends.texts import (
     with_sources,
 )
 from distroml.runtime.script.worker.progress.failure import NativeText, end_of_file, last_traceback
-from distroml.runtime.script.worker.progress.pipe import (
-    Counted,
-    Meets,
-    News,
-    Raises,
-    Returned,
-    Started,
-    Stepped,
-    WriteFailed,
-)
 
 MAX_TRACEBACK_BYTES, MAX_ERROR_BYTES, MAX_CRASH_BYTES = 3072, 512, 1024
 EXIT_S: Final = 600.0
@@ -51,28 +42,30 @@ class Witness:
     def __init__(self, program: Program, kills: OomKills, dismissed: Collection[int] = ()) -> None:
         self._program = program
         self._memory = MemoryWatch(kills, program.generation_lock.directory.parent, dismissed)
-        self._raises: Raises | None = None
+        self._raises: pipe.Raises | None = None
         self._raised: Raised | None = None
         self._disk: Disk | None = None
         self._is_python, self.has_returned = program.can_be_fenced, False
         program.witness = self.hear
 
-    def hear(self, message: News) -> None:
+    def hear(self, message: pipe.News) -> None:
         """Take note of one of the script's messages."""
         pid = self._program.pid
-        if isinstance(message, Stepped | Counted | Meets):  # it has got over its errors
+        if isinstance(
+            message, pipe.Stepped | pipe.Counted | pipe.Meets
+        ):  # it has got over its errors
             self._raises = self._raised = self._disk = None
-        elif isinstance(message, Started):
+        elif isinstance(message, pipe.Started):
             self._is_python |= message.pid == pid
             if not self._is_python:  # a shell goes on to its next command
                 self._raises = self._raised = None
-        elif isinstance(message, Raises) and (message.pid == pid or not self._is_python):
+        elif isinstance(message, pipe.Raises) and (message.pid == pid or not self._is_python):
             is_childs_success = message.pid != pid and message.exit_code == 0
             if not (is_childs_success and self._raises):
                 self._raises, self._raised = message, None
-        elif isinstance(message, Returned) and message.pid == pid:
+        elif isinstance(message, pipe.Returned) and message.pid == pid:
             self.has_returned = self._raises is None or self._raises.exit_code == 0
-        elif isinstance(message, WriteFailed):
+        elif isinstance(message, pipe.WriteFailed):
             known = self._disk
             if not (known and known.is_full and known.mount == message.disk.mount):
                 self._disk = message.disk

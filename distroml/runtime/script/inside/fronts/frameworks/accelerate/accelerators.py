@@ -22,6 +22,7 @@ from distroml.runtime.script.inside.fronts.frameworks.shared.hooking import (
     guarded,
     install_hooks,
 )
+from distroml.runtime.script.inside.injected import callers
 from distroml.runtime.script.inside.injected.hooks.table import IN_PLACE
 from distroml.runtime.script.inside.probing import Need, why_unfit
 
@@ -152,7 +153,4 @@ def _may_write_a_log(tracker: object) -> bool:
 
 def _is_within_trainer() -> bool:
     """Return whether the call comes from Hugging Face's Trainer, which has its own integration."""
-    frame: Any = sys._getframe()
-    while frame is not None and frame.f_globals.get("__name__") != "transformers.trainer":
-        frame = frame.f_back
-    return frame is not None
+    return "transformers.trainer" in map(callers.module_of, callers.frames())

@@ -6,7 +6,6 @@ A newcomer starts in the epoch of its resume point and runs the loop body up to 
 from __future__ import annotations
 
 import inspect
-import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
 from types import FrameType
@@ -16,11 +15,12 @@ from torch.utils.data import IterableDataset
 
 from distroml.model.layout.obstacles import Obstacle, Unsupported
 from distroml.runtime.script.inside import controller
-from distroml.runtime.script.inside.fronts.frameworks.accelerate.frames import is_at_for
 from distroml.runtime.script.inside.fronts.frameworks.accelerate.state import LoopState
 from distroml.runtime.script.inside.fronts.frameworks.shared.gradients import LeftGradients
 from distroml.runtime.script.inside.fronts.frameworks.shared.hooking import guarded
 from distroml.runtime.script.inside.fronts.frameworks.shared.saves import held_back
+from distroml.runtime.script.inside.fronts.loops.sites import is_at_for
+from distroml.runtime.script.inside.injected import callers
 from distroml.runtime.script.inside.injected.hooks.table import IN_PLACE
 from distroml.runtime.script.inside.probing import Need
 from distroml.runtime.script.inside.state import counting
@@ -197,15 +197,10 @@ def _frames_up_to(outermost: FrameType) -> list[FrameType]:
     Frames of DistroML, torch and progress bars are omitted.
     """
     frames: list[FrameType] = []
-    frame: FrameType | None = sys._getframe()
-    while frame is not None:
-        if frame.f_globals.get("__name__", "").partition(".")[0] not in (
-            "distroml",
-            "torch",
-            *counting.PROGRESS_BARS,
-        ):
+    others = ("distroml", "torch", *counting.PROGRESS_BARS)
+    for frame in callers.frames():
+        if callers.module_of(frame).partition(".")[0] not in others:
             frames.insert(0, frame)
         if frame is outermost:
             return frames
-        frame = frame.f_back
     return []

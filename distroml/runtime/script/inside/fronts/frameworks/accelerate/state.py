@@ -8,15 +8,13 @@ from typing import Any
 
 from torch import nn
 
-from distroml.runtime.script.inside import controller
+from distroml.runtime.script.inside.fronts.frameworks.shared.rank_state import RankState
 from distroml.runtime.script.inside.state.capture.randomness import Randomness
-from distroml.runtime.script.inside.state.variables.carried import NotCarried, Variables
-from distroml.runtime.script.inside.state.variables.frames import Callers
 
 _OF_THE_PROCESS = frozenset(("_dataloader_references_ref", "trackers"))
 
 
-class LoopState:
+class LoopState(RankState):
     """The loader positions and script variables of one rank of an Accelerate loop.
 
     Args:
@@ -27,17 +25,13 @@ class LoopState:
         self._accelerator, self._place = accelerator, place
         self.frames = [frame]
         """The script's stack frames, from the epoch loop to the batch loop."""
-        self._callers = Callers()
-        self._variables = Variables(self._roots, self._apart, self._ignores, self._passes)
+        super().__init__(self._passes)
 
     def models(self) -> list[nn.Module]:
         wrapped = self._accelerator._models
         return [
             self._accelerator.unwrap_model(model, keep_torch_compile=False) for model in wrapped
         ]
-
-    def scan(self, *, is_thorough: bool) -> controller.Changes:
-        return self._variables.scan(is_thorough=is_thorough)
 
     def state_dict(self) -> dict[str, Any]:
         return {
@@ -57,13 +51,7 @@ class LoopState:
         ):
             optimizer._is_overflow = overflow
         with Randomness({}).preserved():
-            # Advancing the loaders both reads and changes variables, so restore those before and after.
-            self._variables.load_what_fits(state["variables"])
-            self._place.load_state_dict(state["place"])
-            try:
-                self._variables.load_state_dict(state["variables"])
-            except NotCarried as error:
-                controller.restart(error.obstacle)
+            self._load_variables(state["variables"], (self._place.load_state_dict, state["place"]))
 
     def _roots(self) -> dict[str, object]:
         roots: dict[str, object] = {
@@ -81,8 +69,6 @@ class LoopState:
             yield from (optimizer, optimizer.optimizer)
 
     def _ignores(self, owner: object, name: str) -> bool:
-        if self._callers.is_dead(owner, name):
-            return True
         is_accelerates = owner is self._accelerator or owner is self._accelerator.gradient_state
         return is_accelerates and name in _OF_THE_PROCESS
 

@@ -5,14 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from distroml.runtime.script.inside import controller
 from distroml.runtime.script.inside.fronts.frameworks.lightning.coverage import is_a
 from distroml.runtime.script.inside.fronts.frameworks.lightning.data import Data
 from distroml.runtime.script.inside.fronts.frameworks.lightning.logged import Logged
 from distroml.runtime.script.inside.fronts.frameworks.lightning.loggers import Tables
+from distroml.runtime.script.inside.fronts.frameworks.shared.rank_state import RankState
 from distroml.runtime.script.inside.state.capture.randomness import Randomness
-from distroml.runtime.script.inside.state.variables.carried import NotCarried, Variables
-from distroml.runtime.script.inside.state.variables.frames import Callers
 
 _LEFT_OUT_OF = {
     # A host's monotonic clock.
@@ -33,7 +31,7 @@ _LEFT_OUT_OF = {
 """The attributes that are not transferred to a replacement process, each with the Lightning class that has it."""
 
 
-class FitState:
+class FitState(RankState):
     """The loaders, logged metrics and script variables of one rank of a Lightning ``fit``.
 
     Create it before a checkpoint is loaded, because a newcomer loads none.
@@ -56,13 +54,7 @@ class FitState:
                 if is_a(callback, "Timer")
             },
         }
-        self._callers = Callers()
-        self._variables = Variables(
-            self._roots, self._apart, self._ignores, lambda: trainer.current_epoch
-        )
-
-    def scan(self, *, is_thorough: bool) -> controller.Changes:
-        return self._variables.scan(is_thorough=is_thorough)
+        super().__init__(lambda: trainer.current_epoch)
 
     def state_dict(self) -> dict[str, Any]:
         parts = {name: part.state_dict() for name, part in self._parts.items()}
@@ -70,15 +62,8 @@ class FitState:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         with Randomness({}).preserved():
-            # Creating and advancing the loaders both read and change variables, so restore those around each.
-            self._variables.load_what_fits(state["variables"])
-            self.data.make_loaders(state["data"])
-            self._variables.load_what_fits(state["variables"])
-            self.data.go_to(state["data"])
-            try:
-                self._variables.load_state_dict(state["variables"])
-            except NotCarried as error:
-                controller.restart(error.obstacle)
+            stages = (self.data.make_loaders, state["data"]), (self.data.go_to, state["data"])
+            self._load_variables(state["variables"], *stages)
         for name, part in self._parts.items():
             part.load_state_dict(state[name])
 
@@ -107,7 +92,7 @@ class FitState:
         return {name: root for name, root in roots.items() if root is not None}
 
     def _ignores(self, owner: object, name: str) -> bool:
-        return _is_left_out(owner, name) or self._callers.is_dead(owner, name)
+        return name in _LEFT_OUT_OF and is_a(owner, _LEFT_OUT_OF[name])
 
     def _apart(self) -> Iterator[object]:
         trainer = self._trainer
@@ -127,7 +112,3 @@ def _has_state(callback: object) -> bool:
     Those of progress bars, timers and throughput monitors are not.
     """
     return not any(is_a(callback, name) for name in ("ProgressBar", "Timer", "ThroughputMonitor"))
-
-
-def _is_left_out(owner: object, name: str) -> bool:
-    return name in _LEFT_OUT_OF and is_a(owner, _LEFT_OUT_OF[name])

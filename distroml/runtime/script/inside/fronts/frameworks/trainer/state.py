@@ -14,10 +14,10 @@ from transformers.trainer_callback import TrainerState
 from distroml.model.layout.obstacles import NotResumed
 from distroml.runtime.script.inside import controller
 from distroml.runtime.script.inside.fronts.frameworks.shared.gradients import LeftGradients
+from distroml.runtime.script.inside.fronts.frameworks.shared.rank_state import RankState
 from distroml.runtime.script.inside.fronts.frameworks.trainer.history import History
 from distroml.runtime.script.inside.state.edits import edit
-from distroml.runtime.script.inside.state.variables.carried import NotCarried, Variables
-from distroml.runtime.script.inside.state.variables.frames import Callers
+from distroml.runtime.script.inside.state.variables.carried import NotCarried
 
 _CARRIED_APART = frozenset(
     ("optimizer", "lr_scheduler", "model_wrapped", "gather_function", "_eval_dataloaders")
@@ -26,7 +26,7 @@ _LOGGERS = ("transformers.integrations.", "transformers.utils.notebook")
 _PROGRESS_BARS = ("ProgressCallback", "RichProgressCallback")
 
 
-class TrainerRankState:
+class TrainerRankState(RankState):
     """The callbacks, script variables and loader positions of one Trainer, as a stateful object.
 
     Create it when the loop starts, before a checkpoint is read. All later changes are transferred to a newcomer.
@@ -35,10 +35,7 @@ class TrainerRankState:
     def __init__(self, trainer: Any, place: controller.Accessors) -> None:
         self._trainer, self._place = trainer, place
         self.history = History(trainer)
-        self._callers = Callers()
-        self._variables = Variables(
-            self._roots, self._apart, self._ignores, lambda: int(trainer.state.epoch or 0)
-        )
+        super().__init__(lambda: int(trainer.state.epoch or 0))
 
     @contextmanager
     def rehearsing(self) -> Iterator[None]:
@@ -68,9 +65,6 @@ class TrainerRankState:
             wrappers=[trainer.model_wrapped],
         )
 
-    def scan(self, *, is_thorough: bool) -> controller.Changes:
-        return self._variables.scan(is_thorough=is_thorough)
-
     def state_dict(self) -> dict[str, Any]:
         return {
             "callbacks": list(self._callbacks()),
@@ -94,13 +88,7 @@ class TrainerRankState:
                 setattr(trainer.model_wrapped, name, getattr(trainer.model, name))
         if saved["has_evaluated"]:
             trainer.gather_function = trainer.accelerator.gather_for_metrics
-        # Advancing the loaders both reads and changes variables, so restore those before and after.
-        self._variables.load_what_fits(saved["variables"])
-        self._place.load_state_dict(saved["place"])
-        try:
-            self._variables.load_state_dict(saved["variables"])
-        except NotCarried as error:
-            controller.restart(error.obstacle)
+        self._load_variables(saved["variables"], (self._place.load_state_dict, saved["place"]))
 
     def _forwarded_methods(self) -> list[str]:
         """Return the model's methods that were copied to its DDP wrapper, as Sentence Transformers does in the first step."""
@@ -139,8 +127,6 @@ class TrainerRankState:
         return apart
 
     def _ignores(self, owner: object, name: str) -> bool:
-        if self._callers.is_dead(owner, name):
-            return True
         if name in _CARRIED_APART:
             return owner is self._trainer
         return name == "log_history" and issubclass(type(owner), TrainerState)

@@ -8,9 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import inspect
-import sys
 from collections.abc import Mapping
-from types import FrameType
 from typing import Any, ClassVar, NamedTuple
 
 import torch
@@ -22,6 +20,7 @@ from distroml.runtime.script.inside.fronts.frameworks.shared.hooking import Call
 from distroml.runtime.script.inside.fronts.frameworks.trainer import coverage, dry_steps, saves
 from distroml.runtime.script.inside.fronts.frameworks.trainer.history import SHARE_EVERY
 from distroml.runtime.script.inside.fronts.frameworks.trainer.state import TrainerRankState
+from distroml.runtime.script.inside.injected import callers
 from distroml.runtime.script.inside.patching import replaced
 from distroml.runtime.script.inside.probing import Need
 from distroml.runtime.script.inside.state.edits import edit
@@ -182,12 +181,10 @@ class Training:
 
     def _locals(self) -> Locals:
         code = inspect.unwrap(self.LOOP.find()).__code__
-        frame: FrameType | None = sys._getframe()
-        while frame is not None and frame.f_code is not code:
-            frame = frame.f_back
-        if frame is None:
-            raise LookupError("it was called from outside the Trainer's loop")
-        return Locals(frame)
+        for frame in callers.frames():
+            if frame.f_code is code:
+                return Locals(frame)
+        raise LookupError("it was called from outside the Trainer's loop")
 
     def _save_loaders(self) -> dict[str, Any]:
         assert self._epoch is not None

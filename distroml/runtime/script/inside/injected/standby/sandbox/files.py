@@ -14,8 +14,9 @@ from ... import callers
 from ...line import obstacle
 from ...workdir import open_files
 from ...workdir.events import WRITING
+from ...workdir.undo.recording.hiding import Entries
 from ...workdir.undo.versions import MAX_COPIED_BYTES
-from .listings import Entries, Entry
+from .listings import Entry
 from .shadow import CannotDivert, copy, failure, make_folders, mode_of
 
 TYPE_CHECKING = False

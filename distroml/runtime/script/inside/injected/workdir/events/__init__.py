@@ -20,54 +20,28 @@ An event costs about as much as writing a small file. So calls that differ only 
 ``samples/1.png`` and ``samples/2.png``, are sampled once there have been many, if all of their policies allow that.
 """
 
-from .decoding import WRITING
-from .event import (
-    CHANGES,
-    COMMAND,
-    COPY_TREE,
-    KINDS,
-    LINK,
-    LIST,
-    LOAD,
-    MKDIR,
-    READ,
-    REMOVE,
-    REMOVE_TREE,
-    RENAME,
-    RMDIR,
-    SAVE,
-    TOUCH,
-    TRUNCATE,
-    WRITE,
-    Event,
-    status_of,
-)
-from .stream import SKIP_ALIKE, Subscription, end_skipping, install, subscribe
-
-__all__ = [
-    "CHANGES",
-    "COMMAND",
-    "COPY_TREE",
-    "KINDS",
-    "LINK",
-    "LIST",
-    "LOAD",
-    "MKDIR",
-    "READ",
-    "REMOVE",
-    "REMOVE_TREE",
-    "RENAME",
-    "RMDIR",
-    "SAVE",
-    "SKIP_ALIKE",
-    "TOUCH",
-    "TRUNCATE",
-    "WRITE",
-    "WRITING",
-    "Event",
-    "Subscription",
-    "end_skipping",
-    "install",
-    "status_of",
-    "subscribe",
-]
+from .decoding import WRITING as WRITING
+from .event import CHANGES as CHANGES
+from .event import COMMAND as COMMAND
+from .event import COPY_TREE as COPY_TREE
+from .event import KINDS as KINDS
+from .event import LINK as LINK
+from .event import LIST as LIST
+from .event import LOAD as LOAD
+from .event import MKDIR as MKDIR
+from .event import READ as READ
+from .event import REMOVE as REMOVE
+from .event import REMOVE_TREE as REMOVE_TREE
+from .event import RENAME as RENAME
+from .event import RMDIR as RMDIR
+from .event import SAVE as SAVE
+from .event import TOUCH as TOUCH
+from .event import TRUNCATE as TRUNCATE
+from .event import WRITE as WRITE
+from .event import Event as Event
+from .event import status_of as status_of
+from .stream import SKIP_ALIKE as SKIP_ALIKE
+from .stream import Subscription as Subscription
+from .stream import end_skipping as end_skipping
+from .stream import install as install
+from .stream import subscribe as subscribe

@@ -11,6 +11,7 @@ import torch.distributed as c10d
 from torch import Tensor
 
 from distroml.model.layout.obstacles import NoReplay
+from distroml.runtime.script.inside.groups.detachable import calls
 from distroml.runtime.script.inside.groups.detachable.group import DetachableGroup
 from distroml.runtime.script.inside.groups.detachable.link import link
 from distroml.runtime.script.inside.groups.wrapper import Names
@@ -27,26 +28,6 @@ from distroml.runtime.training.communication.threads import use_device
 from distroml.runtime.training.state.values.tensor_bytes import why_not_storable
 
 _MESSAGES = ("send", "recv", "recv_anysource")
-_UNCOVERED = (
-    *_MESSAGES,
-    torch_compat.FORMER_REDUCE_SCATTER,
-    "all_gather_single_coalesced",
-    "all_to_all_single",
-    "allgather_coalesced",
-    "allgather_into_tensor_coalesced",
-    "allreduce_coalesced",
-    "alltoall",
-    "alltoall_base",
-    "gather_into_tensor",
-    "gather_single",
-    "merge_remote_group",
-    "reduce_scatter",
-    "reduce_scatter_single",
-    "reduce_scatter_single_coalesced",
-    "reduce_scatter_tensor_coalesced",
-    "scatter",
-    "split_group",
-)
 
 Prepared = tuple[Operation, Callable[[Tensor], object]] | None
 """A collective and the callback that delivers its result, or None if this form is unsupported."""
@@ -254,5 +235,7 @@ for _each in (
     setattr(WaitingGroup, _each, _native_in_replay(_each))
 for _each in ("all_gather_single", torch_compat.FORMER_ALL_GATHER):
     setattr(WaitingGroup, _each, covered(WaitingGroup.gathering_into, _each))
-for _each in _UNCOVERED:
+for _each in {*calls.NAMES, *_MESSAGES, "merge_remote_group", "split_group"} - {
+    *vars(WaitingGroup)
+}:
     setattr(WaitingGroup, _each, _uncovered(_each))

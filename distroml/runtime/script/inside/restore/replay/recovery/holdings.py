@@ -23,11 +23,7 @@ from distroml.runtime.script.inside.restore.replay.recovery.gpus import (
     Landing,
     homes_of,
 )
-from distroml.runtime.script.inside.restore.replay.recovery.plan import (
-    FORMAT,
-    RankSummary,
-    Resume,
-)
+from distroml.runtime.script.inside.restore.replay.recovery.plan import FORMAT, RankSummary, Resume
 from distroml.runtime.script.inside.restore.replay.recovery.reserve import Reserve
 from distroml.runtime.script.inside.restore.replay.recovery.transfer import send_value
 from distroml.runtime.script.inside.restore.replay.snapshots.snapshot import Snapshot, Tensors

@@ -34,6 +34,7 @@ from distroml.runtime.script.inside.restore.rollback.files.continuing import Sta
 from distroml.runtime.script.inside.restore.rollback.files.cutting import Cutter
 from distroml.runtime.script.inside.restore.rollback.files.logs import Log, RankLogs
 from distroml.runtime.script.inside.restore.rollback.files.records import Done, Records
+from distroml.runtime.script.inside.restore.rollback.network.peers import union
 from distroml.runtime.script.inside.state.edits.places import Places
 from distroml.runtime.script.inside.state.variables.changes import adopted_names
 
@@ -173,7 +174,7 @@ class Files:
             return
         recorder.begin_interval(None)
         with recorder.unseen():
-            roots = self._agree(self._roots(), _union)
+            roots = self._agree(self._roots(), union)
             self._discard(self._chosen(roots))
 
     def undo_setup(self, *, is_alone: bool = False) -> None:
@@ -189,7 +190,7 @@ class Files:
             recorder.begin_interval(None)
             first, roots = run.first_setup(), self._roots()
             if not is_alone:  # or a rank would flush into a log that has come back
-                paths = list(self._agree(set(paths), _union))
+                paths = list(self._agree(set(paths), union))
             # Each rank tries to take back the appends, since only the last to flush finds them all explained.
             appends = Rollback(
                 run, [run.own_root, *roots], recorder.aside, first, is_of_setups=True
@@ -248,7 +249,7 @@ class Files:
             warnings += self._undo(undo, facts, cutter, news)
             warnings += self._undo_abandoned_setups() if is_kept else []
             tops = {new: old for new, old in moved.items() if _is_renamed(new, old)}
-            tops = self._agree(tops, _union)
+            tops = self._agree(tops, union)
             warnings += self._follow(tops, descriptors, directory)
             handles, _, _ = self._logs.flush()
             has_proof = self._records.are_kept and any(saved.trained_ns)
@@ -355,14 +356,14 @@ class Files:
         recorder.calls.repeats = repeats.Repeats(
             [
                 *((path, at, versions.decoded(left)) for path, at, left in saved.done),
-                *self._agree(repeats.listed(recorder.run), _union),
+                *self._agree(repeats.listed(recorder.run), union),
                 *((path, step, None) for path in saved.saves),
             ],
             step,
         )
         recorder.tally.begin(recorder.generation)
         log.removed, log.saves = dict.fromkeys(saved.removed), dict.fromkeys(saved.saves)
-        log.changed = dict.fromkeys([*self._agree(changed, _union), *saved.changed][:MAX_CHANGED])
+        log.changed = dict.fromkeys([*self._agree(changed, union), *saved.changed][:MAX_CHANGED])
         log.stepped(step)
 
     def _undo_abandoned_setups(self) -> list[str]:
@@ -404,13 +405,13 @@ class Files:
     def _discard(self, roots: list[str]) -> None:
         recorder = self._recorder
         # A rank that is late must not be chosen too.
-        recorder.aside.adopt(self._agree(recorder.aside.listed(), _union))
+        recorder.aside.adopt(self._agree(recorder.aside.listed(), union))
         for root in roots:
             rollback.discard(root)
         recorder.log.discard_before(segments.SETUP + 1)
         recorder.log.made.clear()
         self._settle()
-        self._agree(None, _first)
+        self._agree(True, all)
 
     def _facts(self, start: Start, saved: Saved, paths: list[str], directory: str) -> Facts:
         recorder, lost = self._recorder, [item.end.path for item in saved.logs]
@@ -466,7 +467,7 @@ class Files:
             ]
             found = {save_of(entry) for entry in parts if not entry.is_setup}
             own = own if staying else found  # these keep their own reasons
-            found = self._agree(staying | found, _union)
+            found = self._agree(staying | found, union)
             if found == staying:
                 return decided
             staying = found
@@ -534,16 +535,5 @@ def _current_directory() -> str:
         return ""
 
 
-def _union(values: list[Any]) -> Any:
-    merged = values[0].copy()
-    for value in values[1:]:
-        merged |= value
-    return merged
-
-
 def _merged(facts: list[Facts]) -> Facts:
-    return Facts(*(_union(list(values)) for values in zip(*facts, strict=True)))
-
-
-def _first(values: list[Any]) -> Any:
-    return values[0]
+    return Facts(*map(union, zip(*facts, strict=True)))

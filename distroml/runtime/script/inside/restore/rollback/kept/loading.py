@@ -12,7 +12,7 @@ from distroml.runtime.checkpoint.kept.folder import DAMAGE, StateFolder
 from distroml.runtime.checkpoint.kept.format import State
 from distroml.runtime.script.inside import log
 from distroml.runtime.script.inside.restore.rollback.kept.keeping import Keeping
-from distroml.runtime.script.inside.restore.rollback.network.peers import Peers
+from distroml.runtime.script.inside.restore.rollback.network.peers import Peers, union
 from distroml.runtime.script.inside.restore.rollback.notes import Suspect
 from distroml.runtime.script.inside.restore.rollback.plans import Label
 from distroml.runtime.script.inside.restore.rollback.snapshots import Snapshots
@@ -75,7 +75,7 @@ class Loader:
     @cached_property
     def _states(self) -> list[State]:
         self._fetch()
-        if len(self._peers.agree({self._terms.token}, _union)) > 1:
+        if len(self._peers.agree({self._terms.token}, union)) > 1:
             self._say(f"the hosts do not share {self._terms.place}, so no state there will be whole; name a shared folder or a bucket")  # fmt: skip
         found = self._together(self._folder.states if self._peers.rank == 0 else list[State])
         return self._peers.agree(found, itemgetter(0))
@@ -133,7 +133,3 @@ class Loader:
         if weight:
             raise DistroMLError(f"DistroML cannot read the state in {self._terms.place}: {text}")
         return results[0]
-
-
-def _union(sets: list[set[str]]) -> set[str]:
-    return set().union(*sets)

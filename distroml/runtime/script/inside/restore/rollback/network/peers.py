@@ -105,7 +105,7 @@ class Network:
                         links.check()
                         time.sleep(pause_s := min(2 * pause_s, MAX_POLL_S))
                 links.cards[peers.parent] = pickle.loads(store.get(parents))
-            links.cards = peers.agree({self.rank: links.card}, _merged)
+            links.cards = peers.agree({self.rank: links.card}, union)
             if peers.children:
                 store.delete_key(own)  # the job's command may run another script after this one
         except c10d.DistError as error:
@@ -153,7 +153,7 @@ class Peers:
         """Have the first rank alone turn all ranks' values into an answer for each, and return this rank's."""
         with self._network.in_time():
             below = {child: self._receive(child) for child in self.children}
-            values = _merged([{self.rank: value}, *below.values()])
+            values = union([{self.rank: value}, *below.values()])
             if self.parent is None:
                 decided = decide([values[rank] for rank in self.ranks])
                 answers = dict(zip(self.ranks, decided, strict=True))
@@ -219,8 +219,12 @@ def _framed(value: object) -> list[bytes]:
     return [len(data).to_bytes(_SIZE_BYTES), data]
 
 
-def _merged(parts: list[dict[int, T]]) -> dict[int, T]:
-    return {rank: value for part in parts for rank, value in part.items()}
+def union(values: Sequence[Any]) -> Any:
+    """Combine the sets or dicts of several ranks."""
+    merged = values[0].copy()
+    for value in values[1:]:
+        merged |= value
+    return merged
 
 
 def _hosts(host: str, index: int) -> list[str]:

@@ -18,7 +18,7 @@ import msgspec
 from distroml.common.decoders import decode_msgpack
 from distroml.errors import UNDECODABLE
 from distroml.runtime.script.inside import log
-from distroml.runtime.script.inside.restore.rollback.network.peers import Network, Peers
+from distroml.runtime.script.inside.restore.rollback.network.peers import Network, Peers, union
 from distroml.runtime.script.inside.restore.rollback.plans import Attempt, RankInfo
 
 MAX_UNSENT: Final = 1024
@@ -82,7 +82,7 @@ class Records:
         if snapshot is None:
             return None
         data = self._read(self._rank, snapshot)
-        if lacking := peers.agree({self._rank} if data is None else set(), _union):
+        if lacking := peers.agree({self._rank} if data is None else set(), union):
             found = {rank: self._read(rank, snapshot) for rank in lacking} if is_first else {}
             copy = peers.ask(
                 {rank: held for rank, held in found.items() if held is not None}, _longest
@@ -161,10 +161,6 @@ def _ending(snapshot: Attempt) -> str:
 def _remove(path: Path) -> None:
     with contextlib.suppress(OSError):
         path.unlink()
-
-
-def _union(sets: Sequence[set[int]]) -> set[int]:
-    return set[int]().union(*sets)
 
 
 def _longest(found: Sequence[dict[int, bytes]]) -> list[bytes | None]:

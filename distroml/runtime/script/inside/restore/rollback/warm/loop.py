@@ -15,10 +15,7 @@ from distroml.model.layout.obstacles import NotWarm, Obstacle
 from distroml.model.reports import is_peer_connection_error
 from distroml.runtime.script.inside import log, rehearsal
 from distroml.runtime.script.inside.groups.detachable.link import link, store_of_generation
-from distroml.runtime.script.inside.groups.recorded import (
-    Recording,
-    replay_if_rehearsing,
-)
+from distroml.runtime.script.inside.groups.recorded import Recording, replay_if_rehearsing
 from distroml.runtime.script.inside.restore.rollback import training as trainings
 from distroml.runtime.script.inside.restore.rollback.blobs.tensors import State
 from distroml.runtime.script.inside.restore.rollback.kept.starts.review import end_setup

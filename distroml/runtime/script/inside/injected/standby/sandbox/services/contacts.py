@@ -140,11 +140,7 @@ def shown(address: Any, host: str = "") -> str:
 
 def packages_on(frame: Any) -> list[str]:
     """Return the top-level packages of the code on a stack, innermost first."""
-    packages = []
-    while frame is not None:
-        packages.append(str(frame.f_globals.get("__name__")).partition(".")[0])
-        frame = frame.f_back
-    return packages
+    return [callers.module_of(outer).partition(".")[0] for outer in callers.outwards(frame)]
 
 
 def _is_private(address: Any) -> bool:

@@ -8,7 +8,7 @@ from ....hooks.table import UNDO
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
     from typing import Any
 
 
@@ -31,28 +31,31 @@ class Hiding:
             return [entry for entry in call(*arguments, **named) if entry not in names]
 
         def scandir(call: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
-            return _Entries(call(*arguments, **named), names)
+            found = call(*arguments, **named)
+            return Entries(filter(lambda entry: entry.name not in names, found), found.close)
 
         for around in (listdir, scandir):
             UNDO.steer(os, around.__name__, around)
 
 
-class _Entries:
-    """The iterator of ``os.scandir``, without the entries that have one of ``names``."""
+class Entries:
+    """An iterator such as that of ``os.scandir``. ``close`` frees what ``entries`` come from."""
 
-    def __init__(self, entries: Any, names: set[str | bytes]) -> None:
-        self._entries, self._names, self.close = entries, names, entries.close
+    def __init__(self, entries: Iterable[Any], close: Callable[[], object] = bool) -> None:
+        self._entries, self._close = iter(entries), close
 
-    def __iter__(self) -> _Entries:
+    def __iter__(self) -> Entries:
         return self
 
     def __next__(self) -> Any:
-        while (entry := next(self._entries)).name in self._names:
-            pass
-        return entry
+        return next(self._entries)
 
-    def __enter__(self) -> _Entries:
+    def __enter__(self) -> Entries:
         return self
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+    def close(self) -> None:
+        self._entries = iter(())
+        self._close()

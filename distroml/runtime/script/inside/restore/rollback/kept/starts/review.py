@@ -21,7 +21,7 @@ from distroml.runtime.script.inside.restore.rollback.kept.starts.version import 
     code_in,
     models_of,
 )
-from distroml.runtime.script.inside.restore.rollback.network.peers import Peers
+from distroml.runtime.script.inside.restore.rollback.network.peers import Peers, union
 from distroml.runtime.script.inside.restore.rollback.plans import Digest
 from distroml.runtime.script.inside.state.capture import shards
 from distroml.runtime.script.inside.state.capture.digests import digests_of
@@ -31,6 +31,7 @@ from distroml.runtime.script.inside.state.edits.places import Places
 from distroml.runtime.script.inside.state.edits.schedules import Schedule
 from distroml.runtime.script.inside.state.edits.settings import EXTENT, SEED, Path, key_of
 from distroml.runtime.script.inside.state.edits.starts import Start
+from distroml.runtime.script.inside.state.variables.carried import is_within
 from distroml.runtime.training.state.values.seeding import seed_all
 from distroml.runtime.training.state.values.variables.native import is_sharded
 from distroml.runtime.training.state.values.variables.search import spelled
@@ -257,7 +258,7 @@ class Review:
             seed_all("extra rank", self._peers.rank, step)
         found.overridden.add(SEED)
         changed = found.changed | self._late_changes()
-        lost = {key for key in changed if found.keeps_old_values or _is_within(key, found.overridden)}  # fmt: skip
+        lost = {key for key in changed if found.keeps_old_values or is_within(key, found.overridden)}  # fmt: skip
         taken, overridden = (self._described(keys) for keys in (changed - lost, lost))
         if self._causes:
             self._say(f"{wording.listed(self._causes)} changed since {subject}")
@@ -384,17 +385,9 @@ class Review:
 
     def _everywhere(self, own: Collection[Any]) -> set[Any]:
         """Return the union of a collection of each rank."""
-        return self._peers.agree({*own}, _union)
+        return self._peers.agree({*own}, union)
 
 
 def _is_sharded(model: nn.Module) -> bool:
     is_split = any(is_sharded(part) or shards.is_gathered(part) for part in model.parameters())
     return is_split or bool(shards.engines_among([*model.modules()]))
-
-
-def _is_within(path: Path, paths: Collection[Path]) -> bool:
-    return any(path[:end] in paths for end in range(1, len(path) + 1))
-
-
-def _union(sets: list[set[Any]]) -> set[Any]:
-    return set().union(*sets)
