@@ -27,12 +27,23 @@ from .rounds import Observer
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
-    from typing import Any
+    from typing import Any, Protocol
 
     from ..hooks.imports import Imports
     from ..hooks.wrappers import Call
-    from ..rank import Rank
     from ..standby.gate import Gate
+
+    class Rank(Protocol):
+        """What the recorder needs of the process's ``Rank``."""
+
+        own_count: Callable[[], int] | None
+
+        @property
+        def is_dry(self) -> bool: ...
+        @property
+        def rehearsal(self) -> object: ...
+        def steps_of(self, optimizer: Any) -> int | None: ...
+
 
 SAMPLED_ELEMENTS = 1024
 """The number of elements per tensor that identify a step. Only the last step reads all weights."""
