@@ -64,3 +64,21 @@ def test_a_slow_rank_and_a_nan_in_the_last_step_are_named_and_end_nothing(launch
     (run.folder / "end").touch()
     run.exits(0)
     assert f"warning: the loss became NaN at {run.out.splitlines()[0]} on rank 0 on host" in run.err
+
+
+WITHOUT_RANK = """
+    import torch, distroml
+
+    del os.environ["RANK"]
+    model = torch.nn.Linear(2, 1)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    for step in distroml.batches(range(3)):
+        model(torch.ones(2)).sum().backward()
+        optimizer.step()
+"""
+
+
+def test_a_marked_loop_without_its_rank_trains_unprotected(launch):
+    run = launch("--no-standby script.py", WITHOUT_RANK)
+    run.exits(0)
+    assert "takes no snapshots in memory: its environment has no RANK" in run.err

@@ -15,6 +15,7 @@ class NoSnapshot:
         "let DistroML start them, with {option}",
         when="The script uses `mp.spawn` or a torchrun of its own.",
     )
+    NO_RANK = Entry("its environment has no RANK", "leave that variable as the launcher has set it")
     OLD_WORKER = Entry(
         "its worker keeps no snapshots for this version of torch or DistroML", "upgrade the nodes"
     )

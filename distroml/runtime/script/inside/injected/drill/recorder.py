@@ -73,7 +73,7 @@ def install(orders: str, imports: Imports, rank: Rank, gate: Gate | None) -> Rec
     else:
         gate.on_release.append(recorder.check_saves)
     if settings["seed"] is not None:
-        seed = settings["seed"] + int(os.environ["RANK"])
+        seed = settings["seed"] + int(os.environ.get("RANK", "0"))
         imports.after("random", lambda module: module.seed(seed))
         imports.after("numpy.random", lambda module: module.seed(seed))
         imports.after("torch", lambda module: module.manual_seed(seed))

@@ -80,7 +80,7 @@ def begin(
         DistroMLError: the interval in the environment is invalid.
     """
     directory = Path(os.environ[line.DIRECTORY], line.MEMORY)
-    rank_info, files = keepers.ask(directory, int(os.environ["RANK"]))
+    rank_info, files = keepers.ask(directory, int(os.environ.get("RANK", -1)))
     for descriptor in files:
         os.close(descriptor)
     earlier = list(_begun)
@@ -129,7 +129,7 @@ def _why_not_protected(rank_info: RankInfo | None, *, is_first: bool) -> Obstacl
         option = "--nproc-per-node" if line.LAUNCHER in os.environ else "--workers"
         return NoSnapshot.OWN_LAUNCHER(option=option)
     if rank_info is None or not rank_info.store:
-        return NoSnapshot.OLD_WORKER()
+        return NoSnapshot.OLD_WORKER() if "RANK" in os.environ else NoSnapshot.NO_RANK()
     return None if is_first else NoSnapshot.SECOND_LOOP()
 
 
