@@ -7,6 +7,8 @@ from collections.abc import Collection, Iterable, Mapping
 from types import MappingProxyType
 from typing import NamedTuple
 
+from distroml.model.trees import is_within
+
 
 class Places(NamedTuple):
     """The differences between two starts that concern files. All paths are absolute, with their links resolved."""
@@ -44,6 +46,4 @@ def replaced_by(
                 rest = path[at + len(str(new)) :].partition(os.sep)[0]
                 pairs.add((f"{path[:at]}{old}{rest}", f"{path[:at]}{new}{rest}"))
     real = {(os.path.realpath(old), os.path.realpath(new)) for old, new in pairs if os.path.exists(old)}  # fmt: skip
-    return {
-        (old, new) for old, new in real if not f"{directory}/".startswith(old.rstrip("/") + "/")
-    }
+    return {(old, new) for old, new in real if not is_within(directory, old.rstrip("/"))}

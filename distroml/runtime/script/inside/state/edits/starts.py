@@ -14,6 +14,7 @@ from itertools import takewhile
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
+from distroml.model.trees import is_within
 from distroml.runtime.script.inside.state.edits.settings import EXTENT, SEED, Path, Settings
 from distroml.runtime.script.inside.state.edits.stamps import Stamps, differ_only_in_stamps
 from distroml.runtime.script.inside.state.edits.translation import moved_text
@@ -166,7 +167,7 @@ def moved_folders(old: Start, new: Start) -> dict[str, str]:
         while os.path.basename(before) == os.path.basename(now) != "":
             before, now = os.path.dirname(before), os.path.dirname(now)
             unexplained = [(a, b) for a, b in paths if moved_text(a, moved) == a]
-            if any(_is_in(a, before) and _is_in(b, now) for a, b in unexplained):
+            if any(is_within(a, before) and is_within(b, now) for a, b in unexplained):
                 moved[before] = now
     return {before: now for before, now in moved.items() if before.strip(os.sep)}
 
@@ -188,7 +189,7 @@ def _by_paths(paths: Collection[tuple[str, str]], folders: Collection[str]) -> d
         old.removesuffix(new[len(folder) :]): folder
         for folder in filter(None, folders)
         for old, new in paths
-        if os.path.isabs(old) and _is_in(new, folder) and old.endswith(new[len(folder) :])
+        if os.path.isabs(old) and is_within(new, folder) and old.endswith(new[len(folder) :])
     }
 
 
@@ -219,10 +220,6 @@ def _is_found(key: Path, old: object, new: object) -> bool:
     name = str(key[-1]).lower()
     is_path = {type(old), type(new)} <= {str, type(None)}
     return bool(_OF_A_PROCESS.fullmatch(name) or (is_path and _RESUME_PATH.search(name)))
-
-
-def _is_in(path: str, folder: str) -> bool:
-    return f"{path}/".startswith(f"{folder}/")
 
 
 def _moved(setting: object, moved: Mapping[str, str]) -> object:

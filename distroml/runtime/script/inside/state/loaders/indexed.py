@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from distroml.model.layout.obstacles import NoSnapshot, NotResumed, Obstacle
+from distroml.runtime.script.inside.patching import replaced
 from distroml.runtime.script.inside.state.loaders import checksums
 from distroml.runtime.script.inside.state.loaders.batches import MAX_REPLAY_S, Batches
 from distroml.runtime.script.inside.state.loaders.inputs import of_samplers
@@ -116,11 +117,8 @@ class IndexedBatches(Batches):
             yield Task(batch) if self._workers else batch
 
     def _open(self) -> Iterator[Any]:
-        self.is_opening = True
-        try:
+        with replaced(self, "is_opening", True):
             return super()._open()
-        finally:
-            self.is_opening = False
 
     def _add(self, number: int, moment: int, values: dict[Any, Any]) -> None:
         # Without workers the dataset's variables are the script's, which a new process gets anyway.

@@ -12,6 +12,7 @@ from contextlib import suppress
 from gzip import GzipFile
 from typing import Any, NamedTuple
 
+from distroml.runtime.script.inside.patching import replaced
 from distroml.runtime.script.inside.state.logs.ends import Deflation
 
 _ENCODERS = frozenset(("bz2", "gzip", "lzma", "tarfile", "zipfile"))
@@ -75,7 +76,9 @@ def flush(files: Iterable[tuple[Any, str]]) -> dict[str, Handle]:
                 if buffer := vars(file).get("_buffer"):  # from Python 3.12 on
                     buffer.flush()
             elif isinstance(file, io.TextIOWrapper) and isinstance(file.buffer, GzipFile):
-                _flush_text_only(file)
+                # Flushing the compressor too would change the file's bytes.
+                with replaced(file.buffer, "flush", lambda *_: None):
+                    file.flush()
             else:
                 file.flush()
                 gzip = compressors.get(id(file))
@@ -84,11 +87,3 @@ def flush(files: Iterable[tuple[Any, str]]) -> dict[str, Handle]:
                 if status.st_nlink:
                     handles.setdefault(path, Handle(file, encoder, gzip))
     return handles
-
-
-def _flush_text_only(text: Any) -> None:
-    text.buffer.flush = lambda *_: None
-    try:
-        text.flush()
-    finally:
-        del text.buffer.flush

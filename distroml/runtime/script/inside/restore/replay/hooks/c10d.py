@@ -108,10 +108,7 @@ def _why_not(address: str, options: dict[str, Any]) -> Obstacle | None:
     if not address:
         return NoReplay.NO_WORKER()
     has_launcher = is_under_torchrun()
-    is_elsewhere = options["rank"] not in (-1, rank) or options["world_size"] not in (
-        -1,
-        world_size,
-    )
+    is_elsewhere = _place(options) != (rank, world_size)
     if has_launcher or is_elsewhere or multiprocessing.parent_process() is not None:
         return NoReplay.OWN_RANKS()
     if world_size == 1:
