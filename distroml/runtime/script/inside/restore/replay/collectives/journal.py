@@ -184,10 +184,7 @@ class Journal:
         return spare.pop() if spare else empty_bytes(size_bytes)
 
     def _measure(self) -> None:
-        self._count = sum(map(len, self.sections.values()))
-        self._gpu_bytes = sum(
-            entry.gpu_bytes for entries in self.sections.values() for entry in entries
-        )
-        self._size_bytes = sum(
-            entry.size_bytes for entries in self.sections.values() for entry in entries
-        )
+        kept = [entry for entries in self.sections.values() for entry in entries]
+        self._count = len(kept)
+        self._gpu_bytes = sum(entry.gpu_bytes for entry in kept)
+        self._size_bytes = sum(entry.size_bytes for entry in kept)
