@@ -108,7 +108,9 @@ class Watch:
         """
         old_homes = self.search.homes
         found = self.search.run(roots)
-        scan = self.scan_of(found)
+        homes, apart = found.homes, self.apart
+        # The objects that the search has found are encoded as references, not copies.
+        scan = Scan(lambda value: apart.key_of(value) or homes.get(id(value)), homes)
         scan.is_thorough, scan.begins_epoch = is_thorough, begins_epoch
         scan.allowance_us, self._costs_us = allowance(self._costs_us), scan.costs_us
         self.late, self.changed, self.unverified = [], [], []
@@ -132,11 +134,6 @@ class Watch:
                 self._record(variable, watched, self._dated(entry, variable, old_homes), found)
         self._drop_vanished(found)
         return found
-
-    def scan_of(self, found: Found) -> Scan:
-        """Return a ``Scan`` that encodes the objects in the search result ``found`` as references, not copies."""
-        homes, apart = found.homes, self.apart
-        return Scan(lambda value: apart.key_of(value) or homes.get(id(value)), homes)
 
     def root_names(self) -> set[members.Key]:
         """Return the names with which the paths of the last scan begin."""
@@ -236,9 +233,7 @@ class Watch:
 
     def _record(self, variable: Variable, watched: _Watched, entry: Entry, found: Found) -> None:
         path, is_initial = variable.path, entry.origin != "training"
-        self._drop_log(path)
-        self.risks.pop(path, None)
-        self.risk_types.pop(path, None)
+        self._drop_log_and_risk(path)
         if entry.obstacle and entry.form != "shell" and self.is_replayed(variable.value):
             watched.reader = None  # ask again in each scan, since its loop may have ended
             self.table.remove(path)
@@ -287,14 +282,14 @@ class Watch:
             self._keys[path] = keys + deleted
 
     def _drop(self, path: Path) -> None:
-        self._drop_log(path)
+        self._drop_log_and_risk(path)
         self._watched.pop(path, None)
-        self.risks.pop(path, None)
-        self.risk_types.pop(path, None)
         self.table.remove(path)
         self._entering.forget(path)
 
-    def _drop_log(self, path: Path) -> None:
+    def _drop_log_and_risk(self, path: Path) -> None:
+        self.risks.pop(path, None)
+        self.risk_types.pop(path, None)
         if (log := self.logs.pop(path, None)) and log.need == "if there is room":
             self._initial_bytes = max(0, self._initial_bytes - log.size_bytes)
 
