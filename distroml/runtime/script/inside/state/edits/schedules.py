@@ -5,7 +5,6 @@ from __future__ import annotations
 import copy
 import warnings
 from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import Any, Final
 
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
@@ -69,24 +68,19 @@ class Schedule:
         scheduler, group = self._scheduler, self.optimizer.param_groups[0]
         position, rates = _position(scheduler), [float(group["lr"])]
         end = vars(scheduler).get("T_max") or vars(scheduler).get("total_steps", 1) - 1
-        with self._tentatively():
+        moment = _Moment(scheduler)
+        try:
             for _ in range(
                 min(end - position if end > position else 3 * position, MAX_PREVIEW_STEPS)
             ):
                 self._step(1)
                 rates.append(float(group["lr"]))
-        last = max((at for at in range(1, len(rates)) if rates[at] != rates[at - 1]), default=0)
-        return [(position + at, rates[at]) for at in sorted({0, last // 2, last})]
-
-    @contextmanager
-    def _tentatively(self) -> Iterator[None]:
-        moment = _Moment(self._scheduler)
-        try:
-            yield
-        except Exception:
+        except Exception:  # the schedule may end earlier
             pass
         finally:
             moment.go_back()
+        last = max((at for at in range(1, len(rates)) if rates[at] != rates[at - 1]), default=0)
+        return [(position + at, rates[at]) for at in sorted({0, last // 2, last})]
 
     def _step(self, count: int) -> None:
         with warnings.catch_warnings():

@@ -16,7 +16,6 @@ from torch import nn
 from torch.optim import Optimizer
 
 from distroml.model.layout.obstacles import NoSnapshot, Obstacle
-from distroml.runtime.script.inside import log
 from distroml.runtime.script.inside.state.capture.models import outermost
 from distroml.runtime.training import torch_compat
 
@@ -98,10 +97,6 @@ class Hooks:
 
     def end_epoch(self) -> None:
         self._expected, self._at_epoch_start = self._initial, None
-
-    def report(self) -> None:
-        """Report a risk if a restart would lack some of the present code, or have more."""
-        log.at_risk("hooks", self.change())
 
     def change(self) -> Obstacle | None:
         """Return the first difference from a restarted script, if any."""

@@ -125,7 +125,7 @@ class ScriptObjects:
             self._pull_forward = None
 
     def state_dict(self) -> dict[str, Any]:
-        self.hooks.report()
+        log.at_risk("hooks", self.hooks.change())
         self.variables.scan(is_thorough=True)
         return {
             "stateful": {name: stateful.state_dict() for name, stateful in self._stateful.items()},
