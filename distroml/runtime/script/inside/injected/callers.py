@@ -51,11 +51,6 @@ class Unseen:
             unseen.discard(_thread.get_ident())
 
 
-def is_unseen() -> bool:
-    """Return whether hooks should ignore what this thread does to files, since that is DistroML's work or is diverted."""
-    return is_sandboxed or _thread.get_ident() in unseen
-
-
 def is_own_work() -> bool:
     """Return whether this thread is in an ``Unseen`` block."""
     return _thread.get_ident() in unseen

@@ -68,9 +68,7 @@ class Originals:
                 self._note_directory(os.path.dirname(path))
                 self._note(path, before_ns, is_rewritten)
 
-    def record(
-        self, path: str, kind: int, after: Stamp | None = None
-    ) -> Callable[[str, Stamp | None], None] | None:
+    def record(self, path: str, kind: int) -> Callable[[str, Stamp | None], None] | None:
         """Record a change of a file that has a backup, where a proof is needed. Return a function for reports about it."""
         if self.aside is None or not os.path.lexists(os.path.join(self._files, path)):
             return None
@@ -80,7 +78,7 @@ class Originals:
         )
         segment.create()
         before = stamp_of(os.path.join(self.folder, path))
-        segment.add(Change(at_ns, kind, path, before, "", after, 0, 0, False, False))
+        segment.add(Change(at_ns, kind, path, before, "", None, 0, 0, False, False))
         return functools.partial(segment.report, at_ns)
 
     def put_back(self, say: Callable[[str], object] = say) -> list[str]:
