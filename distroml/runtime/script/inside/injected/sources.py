@@ -78,7 +78,7 @@ class Sources:
         self._is_setting_up = True
         """Whether the script has yet to come to its loop, so that what it reads may be its configuration."""
         self._names: dict[str, str] = {}
-        self._script_folder = self._folder = os.path.join(os.getcwd(), "")
+        self.script_folder = self._folder = os.path.join(os.getcwd(), "")
         self._began_ns = self._text_bytes = self._configuration_count = 0
 
     def install(self) -> None:
@@ -101,10 +101,6 @@ class Sources:
             self._is_setting_up, self.ended_s = False, (time.time(), time.monotonic())
         while self._reading:
             self._reading.pop().cancel()
-
-    @property
-    def script_folder(self) -> str:
-        return self._script_folder
 
     def note_data(self, path: str) -> None:
         """Count a file among the setup's ``data``, unless it is the system's, a library's or a cache's."""
@@ -150,7 +146,7 @@ class Sources:
 
     def look_up(self, name: str) -> None:
         """Read the code that the script has yet to import under this name, if there is any."""
-        folders = [self._script_folder, *(entry for entry in sys.path if isinstance(entry, str))]
+        folders = [self.script_folder, *(entry for entry in sys.path if isinstance(entry, str))]
         for folder in folders:
             if name not in self.files and (
                 source := _read(os.path.join(folder, name), is_code=True)
@@ -160,7 +156,7 @@ class Sources:
     def _runs(self, path: str) -> None:
         with contextlib.suppress(Exception):
             if not self.script:
-                self._script_folder = os.path.join(os.path.dirname(os.path.abspath(path)), "")
+                self.script_folder = os.path.join(os.path.dirname(os.path.abspath(path)), "")
                 self.script = os.path.basename(path)
             self._note_code(self.name_for(path), path)
 
@@ -230,14 +226,14 @@ class Sources:
     def name_for(self, path: str, module: str = "") -> str:
         """Name a module's file by its place in its package, and any other relative to the script or the directory."""
         path, stem = os.path.abspath(path), module.replace(".", os.sep)
-        if path.startswith(self._script_folder):
-            return path[len(self._script_folder) :]
+        if path.startswith(self.script_folder):
+            return path[len(self.script_folder) :]
         for name in (f"{stem}.py", os.path.join(stem, "__init__.py")) if module else ():
             if path.endswith(os.sep + name):
                 return name
         if path.startswith(self._folder):
             return os.path.join(os.curdir, path[len(self._folder) :])
-        return os.path.relpath(path, self._script_folder)
+        return os.path.relpath(path, self.script_folder)
 
     def _add(self, name: str, source: Source) -> bool:
         if (known := self.files.get(name)) is None and len(self.files) >= MAX_FILES:

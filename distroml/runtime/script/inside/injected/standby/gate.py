@@ -80,7 +80,7 @@ class Gate:
         self._notes: int = self.orders["imports"]
         self._environment, self._folder = dict(os.environ), os.getcwd()
         self._seen: dict[str, object] = {}
-        self._closed = True
+        self.is_closed = True
         self._ran_ahead = False
         self._turn, self._preloading = threading.Lock(), threading.Lock()
         self._preload: tuple[str, int] | None = None
@@ -100,13 +100,9 @@ class Gate:
             self._wait_before_script()
 
     @property
-    def is_closed(self) -> bool:
-        return self._closed
-
-    @property
     def holds(self) -> bool:
         """Whether the calling thread must wait at the gate. The gate's own operations are exempt."""
-        return self._closed and not getattr(self._own, "busy", False)
+        return self.is_closed and not getattr(self._own, "busy", False)
 
     def saw(self, path: str) -> None:
         """Record that the script has accessed a file. If it changes before the release, the script restarts."""
@@ -138,7 +134,7 @@ class Gate:
                 self._import_while_waiting(before)
         self._own.busy = True
         with self._turn:
-            if self._closed:
+            if self.is_closed:
                 self._line.tell("Waits", before[:200])
                 self._is_released(None)
                 if not is_main and self._preloading.acquire(timeout=PRELOAD_TIMEOUT_S):
@@ -264,7 +260,7 @@ class Gate:
         self._imports.set_variables(variables)
         for hook in self.on_release:
             hook()
-        self._closed = False
+        self.is_closed = False
 
     def _take_streams(self, *, shows_held: bool) -> None:
         with open(self.orders["log"], "wb") as log:

@@ -34,14 +34,14 @@ class Rehearsal(Gate):
     @property
     def is_needed(self) -> bool:
         """Whether the worker has released this process, which should then skip what only makes it faster."""
-        return not self._closed or bool(self._is_released(0))
+        return not self.is_closed or bool(self._is_released(0))
 
     def wait(self, before: str, *, run_ahead: bool = True) -> None:
         """Do nothing: the sandbox holds back what the script is about to do."""
 
     def await_release(self) -> None:
         """Report that this process is warm, and block until it has become a rank."""
-        if self._closed:
+        if self.is_closed:
             self._line.tell("Warm")
             self._is_released(None)
             self._own.busy = True
@@ -51,7 +51,7 @@ class Rehearsal(Gate):
         """Become a rank. Files that have changed since do not matter, because a snapshot replaces what was read."""
         self._imports.set_variables(variables)
         self._sandbox.leave(self._guard_and_connect)
-        self._closed = False
+        self.is_closed = False
 
     def _guard_and_connect(self) -> None:
         self._take_streams(shows_held=False)
