@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from ..outputs import Outputs
     from ..versions import Stamp
     from .hiding import Hiding
-    from .writer import Operation, Writer
+    from .writer import Operation, Writer, Written
 
 MAX_CHANGES = 10_000
 """The changes per process and interval, beyond which only those of saves are recorded, and as many again of these."""
@@ -234,6 +234,7 @@ class Changes:
         if is_flag(target, status, is_new=is_new) and is_flag(source, status, is_new=False):
             return None
         operation, is_output = self._log.begin(target), self._outputs.includes(source)
+        sources: dict[str, Written | None] = {}
         for inner in tree_of(source):
             old, new = source + inner, target + inner
             before, after, own = stamp_of(new), stamp_of(old), self._log.written.get(old)
@@ -248,6 +249,7 @@ class Changes:
                 operation, kind, new, before, held=held, after=after, is_essential=is_essential
             )
             if is_output:
+                sources[new] = own
                 self._log.add(
                     operation,
                     REMOVED,
@@ -256,10 +258,6 @@ class Changes:
                     is_essential=is_essential and own is None,
                 )
             self._log.saves.pop(old, None)
-        sources = {
-            target + inner[len(source) :]: self._log.written.get(inner)
-            for inner in _paths(operation, REMOVED)
-        }
         self._log.write(operation)
         for path, own in sources.items():  # the version is as old as it was under its former name
             self._log.written[path] = self._log.written[path]._replace(
@@ -286,10 +284,6 @@ class Changes:
 
     def _is_essential(self, path: str, size: int) -> bool:
         return may_hold_state(path, name_of(path, self._log.aside.folder), size)
-
-
-def _paths(operation: Operation, kind: int) -> list[str]:
-    return [change.path for change in operation.changes if change.kind == kind]
 
 
 def tree_of(top: str) -> list[str]:
