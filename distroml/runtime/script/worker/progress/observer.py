@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import threading
 import time
 from collections.abc import Iterable
 from pathlib import Path
@@ -38,7 +37,7 @@ LAST_BEGINNING_S = 600.0
 
 
 class Observer:
-    """A monitor of one rank's script in one generation. Create it before the script starts.
+    """A monitor of one rank's script in one generation. Create it before the script starts. Main thread only.
 
     Args:
         reads: whether to parse metrics from the script's output and files; rank 0 reports for all.
@@ -52,7 +51,6 @@ class Observer:
         self.pids: list[int] = []
         """The script's processes at the last survey, parents first."""
         self._program: Program | None = None
-        self._lock = threading.RLock()
         self._log_begins = self._log_bytes = _log_bytes()
         self._readers: dict[Source, EventReader | LineReader] = {}
         if reads:
@@ -77,13 +75,11 @@ class Observer:
 
     def end(self) -> None:
         """Stop reading from the program, which is about to be closed."""
-        with self._lock:
-            self._program = None
+        self._program = None
 
     def records(self) -> list[MetricRecord]:
         """Return the metric records collected since the last call."""
-        with self._lock:
-            return self.progress.records(time.time())
+        return self.progress.records(time.time())
 
     def poll(self, standby: Iterable[int], *, final: bool = False) -> None:
         """Poll the script's messages, metrics and activity, ignoring the processes with pids in ``standby``.
@@ -97,24 +93,19 @@ class Observer:
         final |= (exit_code or 0) > 0
         # Read these first, so that the steps that preceded them have already been reported.
         by_source = {source: reader.read(final=final) for source, reader in self._readers.items()}
-        with self._lock:
-            self._hear()
-            for source, readings in by_source.items():
-                self.progress.read(source, readings, now_s)
-                self._readings += len(readings)
-            if has_ended:
-                self.progress.warnings.end()
+        if self._program is not None:
+            self.progress.apply_messages(self._program.read_messages(), time.monotonic())
+        for source, readings in by_source.items():
+            self.progress.read(source, readings, now_s)
+            self._readings += len(readings)
+        if has_ended:
+            self.progress.warnings.end()
         if now_s - self._surveyed_s >= SURVEY_S:
             self.pids = descendants(standby)
             self._survey(self.pids, now_s)
 
     def last_output(self) -> str:
         return end_of_file(self._log, self._log_begins)
-
-    def _hear(self) -> None:
-        with self._lock:
-            if self._program is not None:
-                self.progress.apply_messages(self._program.read_messages(), time.monotonic())
 
     def _survey(self, pids: list[int], now_s: float) -> None:
         progress, used_s, log_bytes = self.progress, cpu_time_s(pids), _log_bytes()

@@ -143,11 +143,10 @@ class Survival:
         """
         if (program := self._manager.program) is None:
             return None
-        code, again = program.code.copy(), program.reimported.copy()  # another thread adds to them
-        conflicts = self._comparison.poll([*code.values()]) if self._comparison else []
+        conflicts = self._comparison.poll([*program.code.values()]) if self._comparison else []
         may_restart = self.in_place and self._has_survivors
         obstacle, warning = versions.verdict(conflicts, may_restart=may_restart)
-        news = versions.news_of(code, self._manager.earlier_code, again)
+        news = versions.news_of(program.code, self._manager.earlier_code, program.reimported)
         for text in {warning, news} - self._said - {""}:
             self._said.add(text)
             if self._manager.launcher is not None:
