@@ -397,7 +397,7 @@ class Membership:
                 # Another rank's error would be mistaken for an error of the script, and fail the run.
                 return self._failed(program, observer, 1)
             if obstacle := self._survival.kill_if_restart_needed():
-                return Departure("it gave up", _given_up(obstacle))
+                return _giving_up(obstacle)
             self._check()
             if self.progress.counted:
                 self._check_options()
@@ -424,7 +424,7 @@ class Membership:
             if obstacle := self._survival.kill_if_restart_needed(
                 "it ended" if self._survival.is_loading else ""
             ):
-                return Departure("it gave up", _given_up(obstacle))
+                return _giving_up(obstacle)
             self._check_options()
         return self._finish(observer, exit_code, stopped=exit_code != 0)
 
@@ -598,12 +598,7 @@ class Membership:
         if end.code in (CauseCode.WARM_FAILED, CauseCode.SETUP_REPEATED):
             exit_code, error = 0, ""
         if obstacle := self._survival.kill_if_restart_needed(error):
-            end = replace(
-                end,
-                error=GIVEN_UP + str(obstacle),
-                code=CauseCode.IN_PLACE_FAILED,
-                obstacle=obstacle.code,
-            )
+            end = _as_given_up(end, obstacle)
         elif self._manager.await_shutdown():
             end = replace(end, error=HOST_LEAVES, code=CauseCode.HOST_LEAVES)
         elif self._has_outdated_store:
@@ -728,11 +723,10 @@ class Membership:
         )
 
 
-def _given_up(obstacle: Obstacle) -> ProgramEnd:
-    return ProgramEnd(
-        exit_code=1,
-        at=host_time(),
-        error=GIVEN_UP + str(obstacle),
-        code=CauseCode.IN_PLACE_FAILED,
-        obstacle=obstacle.code,
-    )
+def _giving_up(obstacle: Obstacle) -> Departure:
+    return Departure("it gave up", _as_given_up(ProgramEnd(exit_code=1, at=host_time()), obstacle))
+
+
+def _as_given_up(end: ProgramEnd, obstacle: Obstacle) -> ProgramEnd:
+    error = GIVEN_UP + str(obstacle)
+    return replace(end, error=error, code=CauseCode.IN_PLACE_FAILED, obstacle=obstacle.code)
