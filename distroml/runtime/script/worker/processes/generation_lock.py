@@ -85,9 +85,9 @@ def await_earlier_processes(root: Path, generation: int, check: Callable[[], Non
 
 def _is_occupied(directory: Path, generation: int, waited_s: float) -> bool:
     with contextlib.suppress(FileNotFoundError):
-        if (file := directory / _LOCK).exists() and _is_locked(file):
+        if (file := directory / _LOCK).exists() and is_locked(file):
             return _IDLE < int.from_bytes(file.read_bytes()) < generation
-        if _is_locked(directory):
+        if is_locked(directory):
             markers = [name for name in os.listdir(directory) if name.startswith(_AT_WORK)]
             return any(int(name.removeprefix(_AT_WORK)) < generation for name in markers)
         if kill_marked(directory, waited_s=waited_s):
@@ -96,7 +96,8 @@ def _is_occupied(directory: Path, generation: int, waited_s: float) -> bool:
     return False
 
 
-def _is_locked(path: Path) -> bool:
+def is_locked(path: Path) -> bool:
+    """Return whether some process has an exclusive lock on a file or a directory."""
     descriptor = os.open(path, os.O_RDONLY)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)

@@ -13,7 +13,7 @@ import shutil
 import subprocess
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any, BinaryIO, Final
+from typing import Any, Final
 
 import msgspec
 from msgspec import Struct
@@ -25,6 +25,7 @@ from distroml.common.host.isolation.namespaces import Namespace
 from distroml.errors import InvalidSpec
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.script.inside.injected.workdir import renames
+from distroml.runtime.script.worker.processes.generation_lock import is_locked
 from distroml.runtime.workspace.stack import ContainerFiles
 from distroml.runtime.workspace.workdir.layout import Check, RunDirectory, locked
 
@@ -177,11 +178,11 @@ class SamePath:
 
     def _of_others(self, mount_point: MountPoint) -> Namespace | None:
         for path in self._shared.glob("*.json"):
-            with contextlib.suppress(OSError, msgspec.DecodeError), path.open("rb") as file:
-                if not _is_locked(file):  # its worker has ended
+            with contextlib.suppress(OSError, msgspec.DecodeError):
+                if not is_locked(path):  # its worker has ended
                     path.unlink()
                     continue
-                holder = decode_json(file.read(), type=_Holder)
+                holder = decode_json(path.read_bytes(), type=_Holder)
                 if holder.mount_point_inode == mount_point.inode:
                     return Namespace.held_by(holder.pid, holder.descriptors)
         return None
@@ -204,11 +205,3 @@ def is_wanted(variables: Mapping[str, str]) -> bool:
             field="env",
         )
     return value.lower() in _ON
-
-
-def _is_locked(file: BinaryIO) -> bool:
-    try:
-        fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return True
-    return False
