@@ -76,7 +76,13 @@ class Launch(Struct, frozen=True):
 
     @property
     def runs_python(self) -> bool:
-        return _is_python(self)
+        """Whether the command runs Python directly.
+
+        A shell script that ends with ``exec python`` does not count, because its earlier effects cannot be fenced.
+        """
+        first = _first_line(self) or b""
+        named = first.decode(errors="replace").split()[:3] if first.startswith(b"#!") else []
+        return any(_PYTHON.match(os.path.basename(word)) for word in (self.command[0], *named))
 
     def unplaced(self) -> Launch:
         """Return the launch of a spare's process that can become any rank with this local rank."""
@@ -329,7 +335,7 @@ class Program:
             self._pending_messages.append(message)
             self.witness(message)
             if isinstance(message, pipe.Started):
-                self.can_be_fenced |= message.pid == self.pid and _is_python(self.launch)
+                self.can_be_fenced |= message.pid == self.pid and self.launch.runs_python
             elif isinstance(message, pipe.Met):
                 self.has_met = True
             elif isinstance(message, pipe.CaughtUp):
@@ -483,16 +489,6 @@ def _first_line(launch: Launch) -> bytes | None:
     with contextlib.suppress(OSError), launch.view.real_path(path or "").open("rb") as file:
         return file.readline(256)
     return None
-
-
-def _is_python(launch: Launch) -> bool:
-    """Return whether the command runs Python directly.
-
-    A shell script that ends with ``exec python`` does not count, because its earlier effects cannot be fenced.
-    """
-    first = _first_line(launch) or b""
-    named = first.decode(errors="replace").split()[:3] if first.startswith(b"#!") else []
-    return any(_PYTHON.match(os.path.basename(word)) for word in (launch.command[0], *named))
 
 
 def _cannot_run(launch: Launch, error: OSError) -> str:

@@ -81,8 +81,10 @@ class ScriptProgress:
         self.timing: StepTiming | None = None
         self.latest: dict[str, float] = {}
         self.warnings = WarningEvidence()
+        self.is_python = False
+        """Whether any interpreter of the script has loaded the reporting hooks."""
         self._restarted = restarted
-        self._is_python = self._met = False
+        self._met = False
         self._stepping: set[int] = set()
         self._clock = StepClock()
         self._sources: dict[str, Source] = {}
@@ -94,14 +96,9 @@ class ScriptProgress:
         self._followed_s: float | None = None
 
     @property
-    def is_python(self) -> bool:
-        """Whether any interpreter of the script has loaded the reporting hooks."""
-        return self._is_python
-
-    @property
     def alone(self) -> bool:
         """Whether the script is known not to have connected to the other ranks."""
-        return self._is_python and not self._met
+        return self.is_python and not self._met
 
     def learn(self, saves: Saves) -> None:
         """Merge ``saves`` into the known checkpoint steps, retaining the newest ``MAX_SAVES``."""
@@ -155,7 +152,7 @@ class ScriptProgress:
                 case pipe.CaughtUp():
                     self._has_caught_up = True
                 case pipe.Started():
-                    self._is_python = True
+                    self.is_python = True
                 case pipe.FallsBack(obstacle=obstacle, step=step):
                     if step and not self.fallback:  # the loop's last report may be steps behind
                         self.follow(step, now_s)

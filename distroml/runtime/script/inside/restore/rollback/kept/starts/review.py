@@ -16,16 +16,19 @@ from distroml.runtime.script.inside.restore.rollback.kept.starts import (
     inputs,
     wording,
 )
-from distroml.runtime.script.inside.restore.rollback.kept.starts.version import (
-    Version,
-    code_in,
-    models_of,
-)
+from distroml.runtime.script.inside.restore.rollback.kept.starts.version import Version, models_of
 from distroml.runtime.script.inside.restore.rollback.network.peers import Peers, union
 from distroml.runtime.script.inside.restore.rollback.plans import Digest
 from distroml.runtime.script.inside.state.capture import shards
 from distroml.runtime.script.inside.state.capture.digests import digests_of
-from distroml.runtime.script.inside.state.edits import edit, places, schedules, starts, translation
+from distroml.runtime.script.inside.state.edits import (
+    credentials,
+    edit,
+    places,
+    schedules,
+    starts,
+    translation,
+)
 from distroml.runtime.script.inside.state.edits.edit import Edit
 from distroml.runtime.script.inside.state.edits.places import Places
 from distroml.runtime.script.inside.state.edits.schedules import Schedule
@@ -155,7 +158,7 @@ class Review:
                 if is_code:
                     sources.look_up(name)
                 if (now := sources.files.get(name)) and now.checksum != checksum:
-                    texts[name] = text, code_in(now.text) * is_code
+                    texts[name] = text, credentials.withheld(now.text) * is_code
         count = self._peers.agree(saved.rank_count if saved else 0, max)
         if changed := self._everywhere(texts):
             changed -= self._everywhere(changed & generated)

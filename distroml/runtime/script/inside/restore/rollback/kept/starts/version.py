@@ -27,7 +27,7 @@ class Version(NamedTuple):
     """One rank's script, as a snapshot holds it."""
 
     files: dict[str, tuple[int, bytes, bool]]
-    """The checksum of each file, its text if it is code, and whether it is."""
+    """The checksum of each file, its text without secrets if it is code, and whether it is."""
     script: str
     arguments: list[str]
     written: list[str]
@@ -44,7 +44,7 @@ class Version(NamedTuple):
     def of(sources: Sources, start: Start, rank_count: int, modules: Mapping[str, nn.Module]) -> Version:  # fmt: skip
         files = sorted(sources.files.copy().items())
         return Version(
-            {name: (file.checksum, code_in(file.text) * file.is_code, file.is_code) for name, file in files},
+            {name: (file.checksum, credentials.withheld(file.text) * file.is_code, file.is_code) for name, file in files},
             sources.script,
             start.arguments,
             sorted(sources.written.copy()),
@@ -83,11 +83,6 @@ def code_digest() -> str:
         if name not in sources.written and not sources.is_fresh(name)
     )
     return f"{zlib.crc32(repr(files).encode()):08x}"
-
-
-def code_in(text: bytes) -> bytes:
-    """Return a file's text as it is stored and compared, which is without its secrets."""
-    return credentials.withheld(text)
 
 
 def models_of(modules: Mapping[str, nn.Module]) -> Models:
