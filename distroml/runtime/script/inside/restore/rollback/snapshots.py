@@ -204,10 +204,7 @@ class Snapshots:
         if peers.agree(is_damaged, any):
             return None
         self._serial += 1
-        rank_info, piece_count = self._rank_info, peers.agree(len(pieces), sum)
-        self._label = Label(
-            rank_info.generation, self._serial, step, len(rank_info.nodes), piece_count
-        )
+        self._label = self._new_label(step, peers.agree(len(pieces), sum))
         arena.record(self._label, Holding(set(own), pieces))
         peers.barrier()
         return self._label
@@ -387,11 +384,12 @@ class Snapshots:
         self._not_finite = not_finite
         if shortage:
             raise TooLittleMemory(*shortage)
-        rank_info = self._rank_info
-        label = Label(
-            rank_info.generation, self._serial, draft.step, len(rank_info.nodes), piece_count
-        )
+        label = self._new_label(draft.step, piece_count)
         return None if is_missed else _Plan(label, own, transfers, large, contents)
+
+    def _new_label(self, step: int, piece_count: int) -> Label:
+        rank_info = self._rank_info
+        return Label(rank_info.generation, self._serial, step, len(rank_info.nodes), piece_count)
 
     def _reserve(self, slots: Collection[int], sizes: Sequence[int]) -> dict[int, Tensor]:
         for slot in slots:

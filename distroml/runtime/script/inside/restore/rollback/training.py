@@ -81,8 +81,7 @@ def begin(
     """
     directory = Path(os.environ[line.DIRECTORY], line.MEMORY)
     rank_info, files = keepers.ask(directory, int(os.environ.get("RANK", -1)))
-    for descriptor in files:
-        os.close(descriptor)
+    keepers.close(files)
     earlier = list(_begun)
     if obstacle := _why_not_protected(rank_info, is_first=not earlier) or obstacle:
         _begun.append(None)

@@ -423,7 +423,7 @@ class Files:
         pairs += adopted_names
         now = self._records.counted()
         now |= tallies.read(os.path.join(recorder.folder, recorder.run.name, segments.TALLIES))
-        now |= tallies.read(recorder.run.own, _oldest_generation(saved, self._run_id))
+        now |= tallies.read(recorder.run.own, _oldest_generation(saved, self._records.run_id))
         return Facts(
             roots=self._roots() | set(saved.roots),
             renames={rename for pair in pairs for rename in folders.renames_between(*pair)},
@@ -446,7 +446,7 @@ class Files:
                 warnings += cutter.take_back_appends(path, size)
         for entry in (entry for verdict in decided for entry in verdict.undone):
             if entry.is_setup and entry.change.before is not None:
-                set_aside.release(entry.change.path, self._recorder.folder, self._run_id)
+                set_aside.release(entry.change.path, self._recorder.folder, self._records.run_id)
         new = [path for verdict in decided for path, old in verdict.wanted.items() if old is None]
         for path in sorted(new, reverse=True):
             with suppress(OSError):  # a new directory may have had only a log left
@@ -471,10 +471,6 @@ class Files:
             if found == staying:
                 return decided
             staying = found
-
-    @property
-    def _run_id(self) -> str:
-        return os.path.basename(self._recorder.run.directory)
 
     def _follow(
         self, moved: dict[str, str], descriptors: logs.Descriptors, directory: str

@@ -25,7 +25,7 @@ class Records:
 
     def __init__(self, recorder: Recorder) -> None:
         self._recorder, self._top = recorder, ""
-        self._run = os.path.basename(recorder.run.directory)
+        self.run_id = os.path.basename(recorder.run.directory)
         self.earlier_runs: tuple[str, ...] = ()
 
     @property
@@ -39,14 +39,14 @@ class Records:
             runs = sorted(self._directories(), key=os.path.getmtime)
             for old in runs[:-MAX_KEPT_RUNS]:
                 shutil.rmtree(old, ignore_errors=True)
-            self.earlier_runs = tuple({*map(os.path.basename, runs)} - {self._run})
-        recorder.tally.copy_to(own := os.path.join(self._top, self._run))
+            self.earlier_runs = tuple({*map(os.path.basename, runs)} - {self.run_id})
+        recorder.tally.copy_to(own := os.path.join(self._top, self.run_id))
         recorder.calls.journal.begin(own, recorder.tally.name)
 
     def discard_own(self) -> None:
         """Remove the records of a run that has not trained, which would push out those that the state needs."""
         if self._top:
-            shutil.rmtree(os.path.join(self._top, self._run), ignore_errors=True)
+            shutil.rmtree(os.path.join(self._top, self.run_id), ignore_errors=True)
             with suppress(OSError):
                 os.rmdir(self._top)
 
@@ -72,7 +72,7 @@ class Records:
         for path in paths if self._top else ():
             for name in names:
                 run, generation = tallies.start_of(name)
-                if (run, generation) != (self._run, self._recorder.generation):
+                if (run, generation) != (self.run_id, self._recorder.generation):
                     directory = os.path.join(self._top, run)
                     tallies.take_back(directory, name, before.get(name, {}), path)
 

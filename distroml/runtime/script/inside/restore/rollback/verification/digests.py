@@ -18,6 +18,7 @@ from distroml.runtime.script.inside.restore.rollback.staging.streams import (
     SideStreams,
     before_captures,
     has_streams,
+    have_passed,
     is_capturing,
 )
 from distroml.runtime.script.inside.state.loaders import checksums
@@ -111,7 +112,7 @@ class Digester:
         ended = streams.mark()
 
         def is_timed() -> bool:
-            if has_ended := all(event.query() for event in ended.values()):
+            if has_ended := have_passed(ended):
                 self.device_s += max(began[at].elapsed_time(ended[at]) for at in ended) / 1000
             return has_ended
 
