@@ -30,9 +30,9 @@ SCRIPT = """
     torch.nn.init.zeros_(layer.weight)
     model = torch.nn.parallel.DistributedDataParallel(layer)
     optimizer = torch.optim.SGD(model.parameters(), 1)
-    state, resumed = controller.Inventory([model], [optimizer]), controller.steer()
+    state, resumed = controller.Inventory([model], [optimizer]), controller.recovery.steer()
     for step in range(resumed.step if resumed else 0, 6):
-        controller.step_boundary(step, state, step)
+        controller.recovery.step_boundary(step, state, step)
         optimizer.zero_grad()
         model(torch.ones(1, device=device) * (step + rank)).sum().backward()
         optimizer.step()

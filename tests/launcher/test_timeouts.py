@@ -44,9 +44,9 @@ IN_PLACE = f"""{COMMON}
         at("setup")
     wrapped = torch.nn.parallel.DistributedDataParallel(model)
     state = controller.Inventory(models=[wrapped], optimizers=[optimizer])
-    point = controller.resume_point()
+    point = controller.recovery.resume_point()
     for step in range(point.step if point else 0, 6):
-        controller.step_boundary(step, state, None)
+        controller.recovery.step_boundary(step, state, None)
         at(str(step))
         if how == "call":
             dist.monitored_barrier(timeout=SHORT)
@@ -54,7 +54,7 @@ IN_PLACE = f"""{COMMON}
         optimizer.zero_grad()
         wrapped(torch.ones(2, 4)).sum().backward()
         optimizer.step()
-    controller.end_of_training()
+    controller.recovery.end_of_training()
     at("end")
     say(f"done in attempt {{attempt()}}")
 """

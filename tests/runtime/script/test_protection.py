@@ -168,11 +168,11 @@ IN_PLACE = """
     torch.distributed.init_process_group("gloo")
     model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1))
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
-    state, resumed = controller.Inventory([model], [optimizer]), controller.steer()
+    state, resumed = controller.Inventory([model], [optimizer]), controller.recovery.steer()
     socket = Obstacle("it holds a socket", "close it")
     saved = torch.load("save.pt") if os.path.exists("save.pt") else 0
     for step in range(resumed.step if resumed else saved, 10**6):
-        controller.step_boundary(step, state, step)
+        controller.recovery.step_boundary(step, state, step)
         optimizer.zero_grad()
         model(torch.ones(2)).sum().backward()
         optimizer.step()

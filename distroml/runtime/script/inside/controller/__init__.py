@@ -1,8 +1,8 @@
 """The controller of a script's process: it follows the run's plan, and is what the fronts call.
 
 A front reports what it observes, and ``plan_of`` makes the plan of that and of the options. A marked loop then gets
-its rollback from ``begin_loop``. A framework's calls go to the ``Recovery`` that the plan asks for: replay's
-``session``, ``ReplayWithSnapshots`` or ``Rollback``. They are harmless if the plan is a restart.
+its rollback from ``begin_loop``. A framework calls ``recovery``, which is what the plan asks for: replay's
+``session``, ``ReplayWithSnapshots`` or ``Rollback``.
 """
 
 from __future__ import annotations
@@ -41,30 +41,87 @@ T = TypeVar("T")
 
 
 class Recovery(Protocol):
-    """A recovery mechanism. Each member implements this module's function of the same name."""
+    """A way of restoring, as a framework's front calls it. All calls are harmless if the plan is a restart."""
 
     keeps_survivors: bool
+    """Whether it replays. Otherwise a failure restarts all ranks from a memory snapshot."""
 
     @property
-    def is_between_steps(self) -> bool: ...
+    def is_between_steps(self) -> bool:
+        """Return whether no DDP backward pass has run since the last step boundary or optimizer step."""
+
     @property
-    def is_active(self) -> bool: ...
+    def is_active(self) -> bool:
+        """Return whether recovery in place or from memory is set up, and has not been disabled on this rank."""
+
     def fall_back(self, obstacle: Obstacle) -> None: ...
-    def restart(self, obstacle: Obstacle) -> NoReturn: ...
+    def restart(self, obstacle: Obstacle) -> NoReturn:
+        """Restart all ranks from the script's own checkpoint.
+
+        Raises:
+            DistroMLError: the rendezvous has not taken place.
+        """
+
     def leave(self, obstacle: Obstacle) -> None: ...
-    def resume_point(self) -> ResumePoint | None: ...
-    def steer(self) -> ResumePoint | None: ...
-    def step_boundary(self, step: int, state: Inventory, position: Any) -> None: ...
-    def before_last_step(self) -> None: ...
-    def end_of_training(self) -> None: ...
-    def before_save(self) -> None: ...
-    def check_for_saves(self) -> None: ...
-    def weights_loaded(self) -> None: ...
-    def decide(self, value: T) -> T: ...
+    def resume_point(self) -> ResumePoint | None:
+        """Return the point at which this replacement process must resume, or None if there is none or it was reached.
+
+        A standby process that rehearses waits here until a rank is lost.
+        """
+
+    def steer(self) -> ResumePoint | None:
+        """Declare that a replacement process now skips ahead to its ``resume_point``, and return that point.
+
+        Until its ``step_boundary``, its collectives complete locally, as if all ranks had sent the same data.
+        """
+
+    def step_boundary(self, step: int, state: Inventory, position: Any = None) -> None:
+        """Mark a step boundary, at which the state is captured, or restored in a replacement process.
+
+        All ranks call this before each step, when no accumulated gradient is needed any more.
+
+        Args:
+            step: the number of completed steps.
+            position: a small, comparable value that ``resume_point`` returns along with the step.
+        """
+
+    def before_last_step(self) -> None:
+        """Announce that the next step boundary is the last one, so that a failure after the training loses only a step.
+
+        All ranks must call this, or none.
+        """
+
+    def end_of_training(self) -> None:
+        """Announce the end of the loop. Survivors compare their weights with their next collective, or else at the script's exit."""
+
+    def before_save(self) -> None:
+        """Prepare for a checkpoint that the script is about to save. All ranks must call this.
+
+        Survivors compare their weights, so that no restart resumes from weights on which they disagree. Ranks that restart
+        from memory take a memory snapshot at the next step boundary, so that it is never older than the checkpoint.
+        """
+
+    def check_for_saves(self) -> None:
+        """Run ``before_save`` if any rank has saved on its own.
+
+        All ranks call this before a step boundary. Until that boundary, such a save counts as unfinished.
+        """
+
+    def weights_loaded(self) -> None:
+        """Record a checksum of weights that were just loaded. All ranks must call this.
+
+        The weights may differ between ranks, but a newcomer's must equal those of the rank that it replaces.
+        """
+
+    def decide(self, value: T) -> T:
+        """Broadcast rank 0's ``value``, and return it once all ranks have it.
+
+        During a replay, a newcomer gets the value that the lost rank got, regardless of its own.
+        """
 
 
 alone.why_unguarded = lambda: session.obstacle
-_recovery: Recovery = session
+recovery: Recovery = session
 _observed = Observed()
 _own_save: OwnSave = int
 
@@ -117,7 +174,7 @@ def begin_loop(
 
 def _observe(**facts: Any) -> None:
     """Add to what is known about the script, and switch to the recovery of the plan that follows."""
-    global _observed, _recovery
+    global _observed, recovery
     if _observed.front is Front.LOOP:  # a framework that it uses later does not take over
         return
     _observed, options = replace(_observed, **facts), options_in(os.environ)
@@ -126,30 +183,20 @@ def _observe(**facts: Any) -> None:
         tracking.stop_intercepting()
     is_loop = _observed.front is Front.LOOP
     # A single rank never has a session, which is no obstacle to a rollback.
-    is_replay_over = not is_loop and _recovery.keeps_survivors and options.ranks > 1
+    is_replay_over = not is_loop and recovery.keeps_survivors and options.ranks > 1
     plan = plan_of(
         options, replace(_observed, obstacle=session.obstacle if is_replay_over else None)
     )
     if is_loop:
         if options.in_place:
-            _recovery.leave(NoReplay.MARKED_LOOP(cause=plan.reason))
-    elif plan.restore is Restore.ROLLBACK and _recovery.keeps_survivors:
+            recovery.leave(NoReplay.MARKED_LOOP(cause=plan.reason))
+    elif plan.restore is Restore.ROLLBACK and recovery.keeps_survivors:
         if log.rank().begins_loop():
-            _recovery = Rollback(lambda: _own_save())
+            recovery = Rollback(lambda: _own_save())
             rehearsal.withdraw(NotWarm.ROLLS_BACK(cause=plan.reason))
         session.fall_back(NoReplay.NO_REPLICA(cause=plan.reason))
-    elif plan.takes_snapshots and _recovery is session:
-        _recovery = ReplayWithSnapshots(lambda: _own_save())
-
-
-def rolls_back() -> bool:
-    """Return whether a framework's failure restarts all ranks from a memory snapshot."""
-    return not _recovery.keeps_survivors
-
-
-def is_active() -> bool:
-    """Return whether recovery in place or from memory is set up, and has not been disabled on this rank."""
-    return _recovery.is_active
+    elif plan.takes_snapshots and recovery is session:
+        recovery = ReplayWithSnapshots(lambda: _own_save())
 
 
 def fall_back(obstacle: Obstacle) -> None:
@@ -159,29 +206,12 @@ def fall_back(obstacle: Obstacle) -> None:
     """
     if _observed.front is Front.NONE:  # a single rank has no session that would report the reason
         _observe(front=Front.FRAMEWORK)
-    _recovery.fall_back(obstacle)
-
-
-def restart(obstacle: Obstacle) -> NoReturn:
-    """Restart all ranks from the script's own checkpoint.
-
-    Raises:
-        DistroMLError: the rendezvous has not taken place.
-    """
-    _recovery.restart(obstacle)
-
-
-def resume_point() -> ResumePoint | None:
-    """Return the point at which this replacement process must resume, or None if there is none or it was reached.
-
-    A standby process that rehearses waits here until a rank is lost.
-    """
-    return _recovery.resume_point()
+    recovery.fall_back(obstacle)
 
 
 def is_resuming() -> bool:
     """Return whether this process is on its way to a ``resume_point``, without ending a rehearsal."""
-    return is_rehearsing() or resume_point() is not None
+    return is_rehearsing() or recovery.resume_point() is not None
 
 
 def is_rehearsing() -> bool:
@@ -200,64 +230,6 @@ def dry_inputs() -> Iterator[Any]:
     return session.dry_inputs()
 
 
-def steer() -> ResumePoint | None:
-    """Declare that a replacement process now skips ahead to its ``resume_point``, and return that point.
-
-    Until its ``step_boundary``, its collectives complete locally, as if all ranks had sent the same data.
-    """
-    return _recovery.steer()
-
-
-def step_boundary(step: int, state: Inventory, position: Any = None) -> None:
-    """Mark a step boundary, at which the state is captured, or restored in a replacement process.
-
-    All ranks call this before each step, when no accumulated gradient is needed any more.
-
-    Args:
-        step: the number of completed steps.
-        position: a small, comparable value that ``resume_point`` returns along with the step.
-    """
-    _recovery.step_boundary(step, state, position)
-
-
-def before_last_step() -> None:
-    """Announce that the next step boundary is the last one, so that a failure after the training loses only a step.
-
-    All ranks must call this, or none.
-    """
-    _recovery.before_last_step()
-
-
-def end_of_training() -> None:
-    """Announce the end of the loop. Survivors compare their weights with their next collective, or else at the script's exit."""
-    _recovery.end_of_training()
-
-
-def before_save() -> None:
-    """Prepare for a checkpoint that the script is about to save. All ranks must call this.
-
-    Survivors compare their weights, so that no restart resumes from weights on which they disagree. Ranks that restart
-    from memory take a memory snapshot at the next step boundary, so that it is never older than the checkpoint.
-    """
-    _recovery.before_save()
-
-
-def check_for_saves() -> None:
-    """Run ``before_save`` if any rank has saved on its own.
-
-    All ranks call this before a step boundary. Until that boundary, such a save counts as unfinished.
-    """
-    _recovery.check_for_saves()
-
-
-def weights_loaded() -> None:
-    """Record a checksum of weights that were just loaded. All ranks must call this.
-
-    The weights may differ between ranks, but a newcomer's must equal those of the rank that it replaces.
-    """
-    _recovery.weights_loaded()
-
-
 def is_replaying() -> bool:
     """Return whether this process is replaying a step that the lost rank had finished, including its files."""
     return (loop := session.active_loop) is not None and loop.is_replaying
@@ -266,16 +238,3 @@ def is_replaying() -> bool:
 def has_rewound_logs() -> bool:
     """Return whether this process has rewound a log file, so that replayed steps must log again."""
     return session.logs is not None and session.logs.were_rewound
-
-
-def is_between_steps() -> bool:
-    """Return whether no DDP backward pass has run since the last step boundary or optimizer step."""
-    return _recovery.is_between_steps
-
-
-def decide(value: T) -> T:
-    """Broadcast rank 0's ``value``, and return it once all ranks have it.
-
-    During a replay, a newcomer gets the value that the lost rank got, regardless of its own.
-    """
-    return _recovery.decide(value)

@@ -32,6 +32,8 @@ class ReplayWithSnapshots:
     """
 
     keeps_survivors = True
+    before_save, check_for_saves = session.before_save, session.check_for_saves
+    weights_loaded = session.weights_loaded
 
     def __init__(self, own_save: OwnSave) -> None:
         self._own_save = own_save
@@ -81,7 +83,7 @@ class ReplayWithSnapshots:
         self._is_steered = goal is not None
         return goal
 
-    def step_boundary(self, step: int, state: Inventory, position: Any) -> None:
+    def step_boundary(self, step: int, state: Inventory, position: Any = None) -> None:
         self._meet()
         if is_first := self._of_loop is None:
             self._of_loop = state
@@ -101,15 +103,6 @@ class ReplayWithSnapshots:
         if self._training is not None and self._state is not None:
             self._training.end()
         session.end_of_training()
-
-    def before_save(self) -> None:
-        session.before_save()
-
-    def check_for_saves(self) -> None:
-        session.check_for_saves()
-
-    def weights_loaded(self) -> None:
-        session.weights_loaded()
 
     def decide(self, value: T) -> T:
         self._meet()

@@ -27,7 +27,7 @@ class Place(NamedTuple):
     """The number of step boundaries passed across all restarts."""
     position: Any
     decisions: list[bytes]
-    """The results of ``controller.decide`` before the first step, such as the folder for logs."""
+    """The results of ``controller.recovery.decide`` before the first step, such as the folder for logs."""
 
 
 def state_of(

@@ -78,7 +78,7 @@ class Rollback:
         self._is_steered = goal is not None
         return goal
 
-    def step_boundary(self, step: int, state: Inventory, position: Any) -> None:
+    def step_boundary(self, step: int, state: Inventory, position: Any = None) -> None:
         if self._state is not None and (state is not self._state or self._has_ended):
             self.fall_back(NoSnapshot.SECOND_FRAMEWORK_LOOP())
         if (training := self._meet()) is None:

@@ -5,8 +5,8 @@ A new framework needs a row in ``FRAMEWORKS``, and a folder whose ``install`` ho
 1. calls ``controller.observe_framework``, with ``observe_sharding`` if no rank has the whole model, and
    ``fall_back`` with an entry of the catalog of obstacles for whatever it cannot serve;
 2. lists its models, optimizers and other state in one ``Inventory``;
-3. calls ``controller.step_boundary`` before each step, and ``end_of_training`` after the last;
-4. skips ahead to the step and position that ``controller.steer`` returns, if it returns any;
+3. calls ``controller.recovery.step_boundary`` before each step, and ``end_of_training`` after the last;
+4. skips ahead to the step and position that ``controller.recovery.steer`` returns, if it returns any;
 5. calls ``before_save`` before a checkpoint, or ``check_for_saves`` before each boundary if the script saves by itself;
 6. passes each choice that depends on existing files through ``decide``.
 

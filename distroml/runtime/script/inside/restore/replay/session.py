@@ -239,7 +239,7 @@ class Session:
         if self.loop is not None:
             self.loop.allow_reading()
 
-    def step_boundary(self, step: int, state: Inventory, position: Any) -> None:
+    def step_boundary(self, step: int, state: Inventory, position: Any = None) -> None:
         if self.loop is None or os.getpid() != self._pid:
             return
         self._end_rehearsal()

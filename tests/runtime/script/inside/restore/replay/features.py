@@ -71,7 +71,7 @@ def _as_after_an_installation(
 def after_meeting(features: Collection[str]) -> None:
     if "stays_behind" in features and session.is_behind:
         threading.Event().wait()
-    if "covered" in features and controller.is_active() and dist.get_rank() == 0:
+    if "covered" in features and controller.recovery.is_active and dist.get_rank() == 0:
         with suppress(DistroMLError), without_collectives():
             dist.barrier()
     if "thread_hangs" in features and session.is_behind:
@@ -142,8 +142,8 @@ def after_update(
     for name in sorted(UNCOVERED.keys() & features):
         if step >= LONG_STEP:
             UNCOVERED[name](loss)
-    if "one_rank_only" in features and controller.is_active():
-        controller.decide(step)
+    if "one_rank_only" in features and controller.recovery.is_active:
+        controller.recovery.decide(step)
     if "covered" in features:
         with torch.inference_mode(step == 0):
             return _covered(loss)

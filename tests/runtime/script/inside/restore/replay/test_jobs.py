@@ -21,9 +21,9 @@ LOOP = """
     distroml.log(square=-1, step=0)
     model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1))
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
-    state, resumed = controller.Inventory([model], [optimizer]), controller.steer()
+    state, resumed = controller.Inventory([model], [optimizer]), controller.recovery.steer()
     for step in range(resumed.step if resumed else 0, 10**6):
-        controller.step_boundary(step, state, step)
+        controller.recovery.step_boundary(step, state, step)
         optimizer.zero_grad()
         model(torch.ones(2)).sum().backward()
         optimizer.step()

@@ -77,11 +77,11 @@ state = controller.Inventory(
 )
 extras.before_training(FEATURES, wrapped)
 trap("opening")
-resumed = controller.steer()
+resumed = controller.recovery.steer()
 for step in range(resumed.step if resumed else 0, STEPS):
-    if controller.is_active():
+    if controller.recovery.is_active:
         extras.before_top(FEATURES, step)
-        controller.step_boundary(step, state, position=step)
+        controller.recovery.step_boundary(step, state, position=step)
         extras.after_top(FEATURES, step)
     optimizer.zero_grad()
     for is_last in (False, True)["no_sync" not in FEATURES :]:
@@ -98,9 +98,9 @@ for step in range(resumed.step if resumed else 0, STEPS):
     history.append(extras.after_update(FEATURES, step, model, loss.detach(), pairs))
     trap(f"end of {step}")
     if "saves" in FEATURES and step + 1 < STEPS:
-        controller.check_for_saves()
+        controller.recovery.check_for_saves()
 if "no_end" not in FEATURES:
-    controller.end_of_training()
+    controller.recovery.end_of_training()
 if "saves" not in FEATURES:
     dist.all_reduce(torch.zeros(1, device=device))  # a barrier, which the stand-in for NCCL lacks
 trap("save")

@@ -88,12 +88,12 @@ class _Support:
         else:
             self._has_loop = True
             controller.observe_framework("Accelerate", may_be_marked=True)
-            if controller.is_active():
+            if controller.recovery.is_active:
                 return Loop(prepared[0], numbers, items, frame)
         return items
 
     def backward(self, call: Call) -> None:
-        if not self._has_loop and controller.is_active() and not _is_within_trainer():
+        if not self._has_loop and controller.recovery.is_active and not _is_within_trainer():
             controller.fall_back(self._lack)
         call()
 
@@ -102,7 +102,9 @@ class _Support:
 
         Trackers that may write local files still log if the log files were rewound.
         """
-        if not (self._has_loop and (controller.is_replaying() or controller.resume_point())):
+        if not (
+            self._has_loop and (controller.is_replaying() or controller.recovery.resume_point())
+        ):
             call()
         elif controller.has_rewound_logs():
             accelerator = call.instance
@@ -120,13 +122,15 @@ class _Support:
         """
         accelerator = call.instance
         project = accelerator.project_configuration
-        if not (self._has_loop and project.automatic_checkpoint_naming and controller.is_active()):
+        if not (
+            self._has_loop and project.automatic_checkpoint_naming and controller.recovery.is_active
+        ):
             return call()
         parent, name = (
             os.path.join(project.project_dir, "checkpoints"),
             f"checkpoint_{project.iteration}",
         )
-        earlier = controller.decide(os.listdir(parent) if os.path.isdir(parent) else [])
+        earlier = controller.recovery.decide(os.listdir(parent) if os.path.isdir(parent) else [])
         if name in earlier or not all(_NUMBERED.fullmatch(entry) for entry in earlier):
             return call()
         if project.total_limit is not None and accelerator.is_main_process:

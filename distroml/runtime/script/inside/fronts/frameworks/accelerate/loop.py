@@ -88,7 +88,7 @@ class Loop:
         ):
             controller.fall_back(Unsupported.EPOCHS_NOT_PLAIN())
         self._has_begun = True
-        if point := controller.steer():
+        if point := controller.recovery.steer():
             numbers = range(point.position.epoch, self._numbers.stop)
             self._fast_forwarding.enter_context(counting.enumerate_counts_skipped())
             self._fast_forwarding.enter_context(
@@ -103,7 +103,7 @@ class Loop:
         finally:  # also after break and return
             self._awaits_loader = False
             self._fast_forwarding.close()
-            controller.end_of_training()
+            controller.recovery.end_of_training()
 
     def _count_step(self, *_: object) -> None:
         self._step += 1
@@ -111,7 +111,7 @@ class Loop:
     def _iterate(self, iterate: Callable[[Any], Iterator[Any]], loader: Any) -> Iterator[Any]:
         trains, self._awaits_loader = self._awaits_loader, False
         batches = iterate(loader)
-        if trains and controller.is_active():
+        if trains and controller.recovery.is_active:
             with guarded(f"accelerate:{type(loader).__name__}"):
                 batches = self._follow(loader, batches)
         if not trains:
@@ -137,19 +137,19 @@ class Loop:
     def _train(self, epoch: PreparedEpoch, count: int | None) -> Iterator[Any]:
         taken, is_idle = 0, True
         while True:
-            if point := controller.resume_point():
+            if point := controller.recovery.resume_point():
                 self._fast_forwarding.close()
                 self._step, taken = point.step, point.position.batch
                 counting.Skipped.count += taken
-                controller.step_boundary(
+                controller.recovery.step_boundary(
                     self._step, self._state, Position(self._epoch, taken, count)
                 )
-            elif count != 0 and not epoch.has_ended and controller.is_between_steps():
-                controller.check_for_saves()
+            elif count != 0 and not epoch.has_ended and controller.recovery.is_between_steps:
+                controller.recovery.check_for_saves()
                 accumulated = self._accelerator.gradient_accumulation_steps
                 if count and self._epoch == self._numbers[-1] and taken + accumulated >= count:
-                    controller.before_last_step()
-                controller.step_boundary(
+                    controller.recovery.before_last_step()
+                controller.recovery.step_boundary(
                     self._step, self._state, Position(self._epoch, taken, count)
                 )
             step = self._step
@@ -159,7 +159,7 @@ class Loop:
                 break
             taken += 1
             yield batch
-            is_idle &= step == self._step and controller.is_between_steps()
+            is_idle &= step == self._step and controller.recovery.is_between_steps
         if is_idle:
             controller.fall_back(Unsupported.EVALUATES_FIRST())
 

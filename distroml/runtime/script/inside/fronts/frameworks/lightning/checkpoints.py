@@ -67,7 +67,7 @@ def _set_up(call: Call) -> None:
         for callback in call["trainer"].callbacks:
             if is_a(callback, "SaveConfigCallback") and controller.is_resuming():
                 stack.callback(IN_PLACE.steer(callback.parser, "save", overwriting))
-                if controller.rolls_back():  # all ranks skip the broadcast
+                if not controller.recovery.keeps_survivors:  # all ranks skip the broadcast
                     stack.enter_context(replaced(callback, "overwrite", True))
                 else:
                     set_up = partial(_finding_no_config, callback, call["trainer"])
@@ -102,7 +102,7 @@ def _resume_start(call: Call) -> None:
 
 def _file_exists(call: Call) -> object:
     """Give a replayed existence check its original result, so that Lightning does not append ``-v1``."""
-    if not controller.is_active():
+    if not controller.recovery.is_active:
         return call()
     exists = call["trainer"].is_global_zero and call.instance._fs.exists(call["filepath"])
-    return bool(controller.decide(exists))
+    return bool(controller.recovery.decide(exists))

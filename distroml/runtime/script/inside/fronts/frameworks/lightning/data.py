@@ -81,7 +81,7 @@ class Data:
             for index, batches in enumerate(self._batches):
                 batches.index = index
         for batches in self._batches:
-            if controller.resume_point() is None:
+            if controller.recovery.resume_point() is None:
                 batches.begin()
             else:
                 batches.skip_next_pass()

@@ -71,7 +71,7 @@ class _Fit:
         is_fit = trainer.state.fn == "fit"
         if is_fit:
             controller.observe_framework("Lightning", partial(step_of, call["ckpt_path"]))
-        is_covered = trainer.world_size > 1 or (is_fit and controller.rolls_back())
+        is_covered = trainer.world_size > 1 or (is_fit and not controller.recovery.keeps_survivors)
         if is_fit and self._has_begun:
             controller.fall_back(Unsupported.SECOND_FIT())
         elif is_covered and (obstacle := why_not_trainer(trainer)):
@@ -88,13 +88,13 @@ class _Fit:
 
     def after_meeting(self, call: Call) -> None:
         """Agree on the loggers' versions before the profiler setup, which is the first to use their folder."""
-        if controller.is_active():
+        if controller.recovery.is_active:
             agree_on_versions(call.instance)
         call()
 
     def restore(self, call: Call) -> None:
         trainer = call.instance.trainer
-        if trainer.state.fn == "fit" and controller.is_active():
+        if trainer.state.fn == "fit" and controller.recovery.is_active:
             self._own = FitState(self._package, trainer)
             if controller.is_resuming():
                 self._fast_forwarding.enter_context(held_back((type(trainer), "save_checkpoint")))
@@ -102,51 +102,55 @@ class _Fit:
 
     def check_sanity(self, call: Call) -> None:
         if controller.is_resuming():
-            controller.steer()
+            controller.recovery.steer()
         else:
             call()
 
     def set_up_data(self, call: Call) -> None:
-        if self._own and controller.is_active() and call.instance in self._own.data.loops.values():
+        if (
+            self._own
+            and controller.recovery.is_active
+            and call.instance in self._own.data.loops.values()
+        ):
             self._own.data.set_up(call, call.instance)
         else:
             call()
 
     def iterate(self, call: Call) -> None:
-        if self._own and controller.is_active():
+        if self._own and controller.recovery.is_active:
             self._own.data.begin(call.instance)
         call()
 
     def begin_epoch(self, call: Call) -> None:
-        if point := controller.resume_point():
+        if point := controller.recovery.resume_point():
             progress = call.instance.epoch_progress.current
             progress.completed, progress.processed, _ = point.position
         call()
 
     def advance(self, call: Call) -> None:
         loop, trainer = call.instance, call.instance.trainer
-        if self._own and controller.is_active():
+        if self._own and controller.recovery.is_active:
             self._state = self._state or _state_of(trainer, self._own)
-            if point := controller.resume_point():
+            if point := controller.recovery.resume_point():
                 self._fast_forwarding.close()
-                controller.step_boundary(point.step, self._state, point.position)
+                controller.recovery.step_boundary(point.step, self._state, point.position)
             elif _is_boundary(loop):
                 epochs = trainer.fit_loop.epoch_progress.current
                 position = Position(
                     epochs.completed, epochs.processed, loop.batch_progress.current.ready
                 )
                 if _is_last_step(loop):
-                    controller.before_last_step()
-                controller.step_boundary(loop.global_step, self._state, position)
+                    controller.recovery.before_last_step()
+                controller.recovery.step_boundary(loop.global_step, self._state, position)
         call()
 
     def save(self, call: Call) -> None:
         if self._own and sys.exc_info()[1] is None:  # one rank alone may save as it fails
-            controller.before_save()
+            controller.recovery.before_save()
         call()
 
     def end(self, call: Call) -> None:
-        controller.end_of_training()
+        controller.recovery.end_of_training()
         call()
 
 
@@ -173,4 +177,4 @@ def _is_last_step(loop: Any) -> bool:
 def _is_boundary(loop: Any) -> bool:
     if loop.trainer.lightning_module.automatic_optimization:
         return bool(loop._accumulated_batches_reached())
-    return controller.is_between_steps()
+    return controller.recovery.is_between_steps

@@ -70,4 +70,4 @@ class Logged:
         try:
             return self._trainer.lightning_module.get_submodule(meta.metric_attribute)
         except AttributeError:
-            controller.restart(NotResumed.FOREIGN_METRIC(name=meta.name))
+            controller.recovery.restart(NotResumed.FOREIGN_METRIC(name=meta.name))

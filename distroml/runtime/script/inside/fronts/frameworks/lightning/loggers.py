@@ -42,7 +42,7 @@ def agree_on_versions(trainer: Any) -> None:
         for logger in trainer.loggers
         if is_a(logger, "CSVLogger") or is_a(logger, "TensorBoardLogger")
     ]
-    versions = controller.decide(
+    versions = controller.recovery.decide(
         [logger.version for logger in numbered] if trainer.is_global_zero else []
     )
     for logger, version in zip(numbered, versions, strict=True):

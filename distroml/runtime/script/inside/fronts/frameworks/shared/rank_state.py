@@ -37,4 +37,4 @@ class RankState(ABC):
         try:
             self._variables.load_state_dict(saved)
         except NotCarried as error:
-            controller.restart(error.obstacle)
+            controller.recovery.restart(error.obstacle)

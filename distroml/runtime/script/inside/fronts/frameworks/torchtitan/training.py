@@ -55,13 +55,13 @@ class _Training:
         """The number of batches of the present step."""
 
     def train(self, train: Callable[..., object], /, *arguments: Any, **named: Any) -> object:
-        if controller.is_active():
+        if controller.recovery.is_active:
             with guarded(_TRAINER):
                 self._prepare()
         try:
             return train(*arguments, **named)
         finally:
-            controller.end_of_training()
+            controller.recovery.end_of_training()
 
     def _prepare(self) -> None:
         trainer = self._trainer
@@ -91,20 +91,20 @@ class _Training:
             yield batch
 
     def _load(self, load: Callable[..., object], /, *arguments: Any, **named: Any) -> object:
-        if (point := controller.steer()) is None:
+        if (point := controller.recovery.steer()) is None:
             return load(*arguments, **named)
         self._pass_boundary(point.step)
         return True
 
     def _should_continue(self, should_continue: Callable[[], bool]) -> bool:
         if self._trainer.step != self._boundary:
-            controller.check_for_saves()
+            controller.recovery.check_for_saves()
             self._pass_boundary(self._trainer.step)
         return should_continue()
 
     def _pass_boundary(self, step: int) -> None:
         self._boundary, self._taken = step, 0
-        controller.step_boundary(step, self._state)
+        controller.recovery.step_boundary(step, self._state)
 
     def _resume_loader(self, state: dict[str, Any]) -> None:
         self._trainer.dataloader.load_state_dict(state)

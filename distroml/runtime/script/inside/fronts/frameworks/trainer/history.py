@@ -32,7 +32,7 @@ class History:
 
     def share(self) -> None:
         """Broadcast rank 0's new entries into the shared part. All ranks must call this."""
-        continues, entries = controller.decide(self._recent())
+        continues, entries = controller.recovery.decide(self._recent())
         self._shared = (self._shared if continues else ()) + ((entries,) if entries else ())
         self._note(self._trainer.state.log_history)
 

@@ -100,13 +100,13 @@ class Hooks:
     def _loop(self, call: Call) -> None:
         outer, self._training = self._training, None
         try:
-            if controller.is_active():
+            if controller.recovery.is_active:
                 self._persistent = persistent.PersistentLoaders()
                 self._training = self._kind(call.instance, self._persistent)
             call()
             if self._training is not None and self._training.is_covered:
                 # The best checkpoint may be gone by now, which is only a warning.
-                controller.weights_loaded()
+                controller.recovery.weights_loaded()
         finally:
             self._training = outer
 
@@ -116,7 +116,7 @@ class Hooks:
                 try:
                     self._persistent.add(loader, f"evaluation {name}")
                 except NotRepeatable as error:
-                    controller.restart(error.obstacle)
+                    controller.recovery.restart(error.obstacle)
         call()
 
 

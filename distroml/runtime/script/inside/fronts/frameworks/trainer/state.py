@@ -80,7 +80,7 @@ class TrainerRankState(RankState):
             raise NotCarried(NotResumed.ACCUMULATION_CHANGED())
         for name in saved["callbacks"]:
             if name not in callbacks:
-                controller.restart(NotResumed.LATE_CALLBACK(callback=name))
+                controller.recovery.restart(NotResumed.LATE_CALLBACK(callback=name))
         # Restoring them from a checkpoint changes their order, and some remove themselves.
         trainer.callback_handler.callbacks[:] = [callbacks[name] for name in saved["callbacks"]]
         for name in saved["forwarded"]:

@@ -82,7 +82,7 @@ class Training:
         self._held = TrainerRankState(
             trainer, controller.Accessors(self._save_loaders, self._load_loaders)
         )
-        self._goal = None if controller.is_rehearsing() else controller.resume_point()
+        self._goal = None if controller.is_rehearsing() else controller.recovery.resume_point()
         self._repeats_until = -1
         self._state: controller.Inventory | None = None
         self._epoch: PreparedEpoch | None = None
@@ -117,7 +117,7 @@ class Training:
             self._batches = self._epoch.batches
         if self._goal is not None:
             self._until_boundary.close()
-            controller.step_boundary(self._goal.step, self._state, self._position)
+            controller.recovery.step_boundary(self._goal.step, self._state, self._position)
             self._repeats_until, self._goal = self._goal.step + REPEATED_STEPS, None
             self._held.history.restore()
         # The Trainer keeps polling an exhausted stream, once for each step of the run.
@@ -125,8 +125,8 @@ class Training:
             if is_first or step % SHARE_EVERY == 0:
                 self._held.history.share()
             if step + 1 == self.trainer.state.max_steps:
-                controller.before_last_step()
-            controller.step_boundary(step, self._state, self._position)
+                controller.recovery.before_last_step()
+            controller.recovery.step_boundary(step, self._state, self._position)
         samples, item_count, *_ = call()
         dry_steps.record(samples, item_count)
         self._position = self._position._replace(
@@ -135,7 +135,7 @@ class Training:
         return call.result
 
     def save_checkpoint(self, call: Call) -> None:
-        controller.before_save()
+        controller.recovery.before_save()
         repeats = self.trainer.state.global_step <= self._repeats_until
         with saves.repeating(self.trainer) if repeats else contextlib.nullcontext():
             call()
@@ -144,13 +144,13 @@ class Training:
 
     def end(self, call: Call) -> None:
         self._epoch = None
-        controller.end_of_training()
+        controller.recovery.end_of_training()
         call()
 
     def _check(self, model: torch.nn.Module, loader: object) -> None:
         """Disable recovery in place unless the prepared model, optimizer and loader are supported."""
         optimizer = self.trainer.optimizer
-        alone = None if controller.rolls_back() else coverage.why_not_wrapped(model)
+        alone = coverage.why_not_wrapped(model) if controller.recovery.keeps_survivors else None
         if obstacle := alone or coverage.why_not_prepared(optimizer, loader):
             controller.fall_back(obstacle)
             self.is_covered = False
@@ -159,12 +159,12 @@ class Training:
         """Run the dry steps, and wait for the resume point. No callback has begun, so none has contacted its service."""
         with self._held.rehearsing():
             dry_steps.run(self.trainer, model)
-        self._goal = controller.resume_point()
+        self._goal = controller.recovery.resume_point()
         assert self._goal is not None
         return self._goal
 
     def _steer(self) -> None:
-        controller.steer()
+        controller.recovery.steer()
         for name in ("eval_on_start", "ignore_data_skip"):
             self._until_boundary.enter_context(replaced(self.trainer.args, name, False))
 

@@ -124,10 +124,10 @@ if "inference" in FEATURES:
         DistributedDataParallel(Model())
 optimizer = torch.optim.SGD(model.parameters(), lr=0.5, momentum=0.5, foreach=False)
 state, hidden = controller.Inventory([wrapped], [optimizer]), hidden_draws()
-resumed = controller.steer()
+resumed = controller.recovery.steer()
 for step in range(resumed.step if resumed else 0, STEPS):
-    if controller.is_active():
-        controller.step_boundary(step, state, position=step)
+    if controller.recovery.is_active:
+        controller.recovery.step_boundary(step, state, position=step)
     for is_last in (False, True) if {"no_sync", "twice"} & FEATURES else (True,):
         with wrapped.no_sync() if "no_sync" in FEATURES and not is_last else nullcontext():
             loss = forward(torch.randn(4, WIDTH).to(device, dtype)).square().sum()
@@ -143,9 +143,9 @@ for step in range(resumed.step if resumed else 0, STEPS):
         controller.fall_back(Obstacle("this rank has something that the others lack"))
     dist.all_reduce(loss.detach())
     trap(f"end of {step}")
-if controller.is_active():
+if controller.recovery.is_active:
     Path(f"copies {rank}").write_text(json.dumps(copied_sums()))
-controller.end_of_training()
+controller.recovery.end_of_training()
 weights = torch.cat([each.detach().cpu().float().view(-1) for each in model.parameters()])
 assert weights.isfinite().all()
 Path(f"result {rank}").write_text(hashlib.sha256(weights.numpy()).hexdigest())

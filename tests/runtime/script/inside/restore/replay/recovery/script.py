@@ -57,7 +57,7 @@ def collectives(loss: torch.Tensor) -> list[torch.Tensor]:
         getattr(dist, "all_gather_single", dist.all_gather_into_tensor)(joined, own)
         for work in works:
             work.wait()
-        if controller.is_active():  # the stand-in for NCCL takes only contiguous tensors
+        if controller.recovery.is_active:  # the stand-in for NCCL takes only contiguous tensors
             dist.broadcast(columns, 1)
             assert columns[:, 1].equal(sent)
         with torch.inference_mode():
@@ -130,10 +130,10 @@ if "falls_back" in FEATURES:
     controller.fall_back(Obstacle("it shards its model after the broadcast"))
     dist.all_reduce(torch.zeros(1, device=device))
     assert session.member.group.device_group is None
-resumed = controller.steer()
+resumed = controller.recovery.steer()
 for step in range(resumed.step if resumed else 0, STEPS):
-    if controller.is_active():
-        controller.step_boundary(step, state, position=step)
+    if controller.recovery.is_active:
+        controller.recovery.step_boundary(step, state, position=step)
     optimizer.zero_grad()
     loss = wrapped(reference(torch.randn(4, WIDTH).to(device))).square().mean()
     loss.backward()
@@ -143,7 +143,7 @@ for step in range(resumed.step if resumed else 0, STEPS):
     for result in collectives(loss.detach()) if "collectives" in FEATURES else ():
         digest[:] = [hashlib.sha256(digest[-1] + result.cpu().numpy().tobytes()).digest()]
     trap(f"end of {step}")
-controller.end_of_training()
+controller.recovery.end_of_training()
 dist.destroy_process_group()
 trap("save")
 tensors = [*model.parameters(), *(slots["exp_avg_sq"] for slots in optimizer.state.values())]
