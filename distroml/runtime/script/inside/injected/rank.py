@@ -284,23 +284,17 @@ class Rank:
         may_restart = LAUNCHER in os.environ and (self._gate is not None or RESTART in os.environ)
         if may_restart and table.SET_ASIDE.is_on:
             self._resume_option = ResumeOption(imports)
-        imports.after(
-            "torch.distributed.distributed_c10d",
-            lambda module: RENDEZVOUS.steer(module, "init_process_group", self._meet),
-        )
-        imports.after(
-            "torch.distributed.rendezvous",
-            lambda module: RENDEZVOUS.steer(module, "_create_c10d_store", _create_store),
-        )
+        for module, name, around in (
+            ("torch.distributed.distributed_c10d", "init_process_group", self._meet),
+            ("torch.distributed.rendezvous", "_create_c10d_store", _create_store),
+            ("torch.distributed.launcher.api", "launch_agent", launchers.launch_agent),
+        ):
+            imports.after(module, functools.partial(RENDEZVOUS.steer, name=name, around=around))
         imports.after(
             "jax._src.distributed",
             lambda module: RENDEZVOUS.steer(
                 getattr(module, "State", None), "initialize", _initialize_jax
             ),
-        )
-        imports.after(
-            "torch.distributed.launcher.api",
-            lambda module: RENDEZVOUS.steer(module, "launch_agent", launchers.launch_agent),
         )
         imports.after("trl.scripts.utils", launchers.watch_trl)
         for framework in ("jax", "tensorflow"):  # they have their own rendezvous

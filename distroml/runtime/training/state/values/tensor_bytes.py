@@ -130,7 +130,7 @@ def flat_bytes(tensor: Tensor) -> Tensor:
 
 def buffer_bytes(tensors: dict[str, Tensor]) -> int:
     """Return the buffer size that ``copy_into`` needs for ``tensors``."""
-    return sum(_aligned(tensor.nbytes) for tensor in tensors.values())
+    return sum(aligned(tensor.nbytes) for tensor in tensors.values())
 
 
 def copy_into(buffer: memoryview, tensors: dict[str, Tensor]) -> list[TensorBytes]:
@@ -143,9 +143,7 @@ def copy_into(buffer: memoryview, tensors: dict[str, Tensor]) -> list[TensorByte
 
 def offsets_of(tensors: dict[str, Tensor]) -> list[int]:
     """Return each tensor's aligned byte offset in a packed buffer."""
-    return list(accumulate((_aligned(tensor.nbytes) for tensor in tensors.values()), initial=0))[
-        :-1
-    ]
+    return list(accumulate((aligned(tensor.nbytes) for tensor in tensors.values()), initial=0))[:-1]
 
 
 def views_in(buffer: memoryview, tensors: dict[str, Tensor]) -> list[TensorBytes]:
@@ -176,5 +174,6 @@ def as_tensor(source: TensorBytes) -> Tensor:
     return torch.frombuffer(source.data, dtype=dtype).view(source.shape)
 
 
-def _aligned(size_bytes: int) -> int:
+def aligned(size_bytes: int) -> int:
+    """Return a size, rounded up to ``ALIGNMENT``."""
     return -(-size_bytes // ALIGNMENT) * ALIGNMENT

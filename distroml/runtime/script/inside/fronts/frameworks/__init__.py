@@ -1,6 +1,6 @@
 """The fronts of frameworks: one folder each, with common code in ``shared``. ``accelerate`` is a small, whole example.
 
-A new framework needs a row in ``FRAMEWORKS``, and a folder whose ``install`` hooks its loop such that it
+A new framework needs a row in ``installing.FRONTS``, and a folder whose ``install`` hooks its loop such that it
 
 1. calls ``controller.observe_framework``, with ``observe_sharding`` if no rank has the whole model, and
    ``fall_back`` with an entry of the catalog of obstacles for whatever it cannot serve;
@@ -15,32 +15,3 @@ each is listed in ``injected.hooks.table``.
 
 The fronts rely on private methods. They probe for those (``inside.probing``) rather than check version numbers.
 """
-
-from __future__ import annotations
-
-import importlib
-from typing import NamedTuple
-
-
-class Framework(NamedTuple):
-    """A supported framework and the module that integrates it."""
-
-    module: str
-    """The framework module whose import triggers the installation."""
-    support: str
-    """The integration's module in this package. Its ``install`` is called with the package of ``module``."""
-
-    def install(self) -> None:
-        importlib.import_module(f"{__name__}.{self.support}").install(
-            self.module.rpartition(".")[0]
-        )
-
-
-FRAMEWORKS = (
-    Framework("transformers.training_args", "trainer.arguments"),
-    Framework("transformers.trainer", "trainer"),
-    Framework("lightning.pytorch.trainer", "lightning"),
-    Framework("pytorch_lightning.trainer", "lightning"),
-    Framework("accelerate.accelerator", "accelerate"),
-    Framework("torchtitan.distributed.utils", "torchtitan"),
-)

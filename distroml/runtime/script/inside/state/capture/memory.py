@@ -14,7 +14,7 @@ from distroml.runtime.script.inside.state.capture.digests import checksum_of, su
 from distroml.runtime.script.inside.state.capture.pickling import check_storable
 from distroml.runtime.training import torch_compat
 from distroml.runtime.training.state.values.pinned import PinnedMemory
-from distroml.runtime.training.state.values.tensor_bytes import ALIGNMENT, flat_bytes
+from distroml.runtime.training.state.values.tensor_bytes import ALIGNMENT, aligned, flat_bytes
 
 SAMPLED_WORDS: Final = 2048
 _NOTHING: Final = torch.zeros(0, dtype=torch.int64, device="cpu")
@@ -77,7 +77,7 @@ class Memory:
         return total % 2**63
 
     def _lay_out(self, tensors: Sequence[Tensor]) -> None:
-        sizes = (-(-tensor.nbytes // ALIGNMENT) * ALIGNMENT for tensor in tensors)
+        sizes = (aligned(tensor.nbytes) for tensor in tensors)
         *offsets, size_bytes = accumulate(sizes, initial=0)
         size_bytes = size_bytes or ALIGNMENT
         if not size_bytes <= len(self._block) < 2 * size_bytes:

@@ -135,9 +135,9 @@ class Aside:
                 self._taken[path].discard((kept, offset))
                 _remove(kept)
 
-    def drop_all_repeated(self, *, is_final: bool) -> None:
+    def drop_all_repeated(self) -> None:
         for path in list(self._taken):
-            self.drop_repeated(path, is_final=is_final)
+            self.drop_repeated(path, is_final=True)
 
     def drop_untold(self, paths: Iterable[str]) -> None:
         """Drop the copies of these paths that have been set aside since the last ``news``."""

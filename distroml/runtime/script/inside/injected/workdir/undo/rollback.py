@@ -339,7 +339,7 @@ def end(run: Run, rank: int | None = None, *, has_failed: bool = False) -> list[
         shutil.rmtree(os.path.join(root, TALLIES), ignore_errors=True)
         if not segments.segments_in(root):
             discard(root)
-    Aside(run, "", 0, is_external=True).drop_all_repeated(is_final=True)
+    Aside(run, "", 0, is_external=True).drop_all_repeated()
     if rank is None:
         run.remove_links()
     return sentences

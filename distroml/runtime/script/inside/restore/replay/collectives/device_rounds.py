@@ -16,7 +16,7 @@ from distroml.runtime.script.inside.restore.replay.collectives.operation import 
 from distroml.runtime.script.inside.restore.replay.collectives.scratch import empty_bytes
 from distroml.runtime.training.communication.backends.nccl import DeviceGroup
 from distroml.runtime.training.communication.device import CPU
-from distroml.runtime.training.state.values.tensor_bytes import ALIGNMENT, flat_bytes
+from distroml.runtime.training.state.values.tensor_bytes import aligned, flat_bytes
 
 ROUND_BYTES = 64 * 2**20
 """The size of a round. A larger result of a sum or gather is assembled in host memory, where the journal keeps it."""
@@ -59,14 +59,10 @@ def _broadcast(values: Tensor, root: int, line: DeviceGroup, confirm: Callable[[
 
 def _gather(sent: Tensor, result: Tensor, line: DeviceGroup) -> None:
     size = line.world_size
-    width = _aligned(min(len(sent), ROUND_BYTES // size))
+    width = aligned(min(len(sent), ROUND_BYTES // size))
     scratch = empty_bytes(size * width, sent.device)
     for part, columns in zip(sent.split(width), result.split(width, dim=1), strict=True):
-        rows = scratch[: size * _aligned(len(part))].view(size, -1)
+        rows = scratch[: size * aligned(len(part))].view(size, -1)
         rows[line.rank, : len(part)] = part
         line.all_gather_rows(rows)
         columns.copy_(rows[:, : len(part)])
-
-
-def _aligned(size_bytes: int) -> int:
-    return size_bytes + -size_bytes % ALIGNMENT

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from distroml.runtime.checkpoint import host_memory
-from distroml.runtime.training.state.values.tensor_bytes import ALIGNMENT
+from distroml.runtime.training.state.values.tensor_bytes import aligned
 
 BLOCK_BYTES = 32 * 2**20
 """The allocation size for received tensors: large enough for huge pages, small enough to be freed soon."""
@@ -26,15 +26,11 @@ class Reserve:
                 free_bytes = max(size_bytes, BLOCK_BYTES)
                 host_memory.touch(block := host_memory.allocate(free_bytes), enough)
                 self._touched.setdefault(free_bytes, []).append(block)
-            free_bytes -= _aligned(size_bytes)
+            free_bytes -= aligned(size_bytes)
 
     def take(self, size_bytes: int) -> memoryview:
         if size_bytes > len(self._free):
             touched = self._touched.get(block_bytes := max(size_bytes, BLOCK_BYTES))
             self._free = touched.pop() if touched else host_memory.allocate(block_bytes)
-        taken, self._free = self._free[:size_bytes], self._free[_aligned(size_bytes) :]
+        taken, self._free = self._free[:size_bytes], self._free[aligned(size_bytes) :]
         return taken
-
-
-def _aligned(size_bytes: int) -> int:
-    return size_bytes + -size_bytes % ALIGNMENT

@@ -160,7 +160,7 @@ class Files:
         with self._recorder.unseen(), suppress(OSError):
             if self._recorder.aside.listed():
                 self._logs.flush()
-                self._recorder.aside.drop_all_repeated(is_final=True)
+                self._recorder.aside.drop_all_repeated()
 
     def stop(self) -> None:
         """Record no more, since no snapshot will be used."""
