@@ -19,7 +19,7 @@ import time
 from .. import callers, line
 from ..hooks.features import say
 from ..hooks.table import IN_PLACE
-from ..workdir import events, save_files
+from ..workdir import events, open_files, save_files
 from ..workdir.undo import segments, verdicts, versions, watches
 from ..workdir.undo.segments import REMOVED, WRITTEN, Change, Segment
 from ..workdir.undo.versions import stamp_of
@@ -205,7 +205,7 @@ class Guard:
         with callers.Unseen():
             with open(self._over, "ab"):
                 pass
-            writers = dict(self._writers())
+            writers = {fd: self._within(path) or "" for fd, path in open_files.writers().items()}
             for descriptor, path in writers.items():
                 if path in self._reports and (stamp := watches.stamp_if_at_end(descriptor)):
                     with contextlib.suppress(OSError):
@@ -214,13 +214,6 @@ class Guard:
         for descriptor in (descriptor for descriptor, path in writers.items() if path in paths):
             with contextlib.suppress(OSError):
                 os.lseek(descriptor, 0, os.SEEK_END)
-
-    def _writers(self) -> Iterator[tuple[int, str]]:
-        for descriptor in map(int, os.listdir("/proc/self/fd")):
-            with contextlib.suppress(OSError):
-                is_writer = fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_ACCMODE
-                if is_writer and (path := self._within(os.readlink(f"/proc/self/fd/{descriptor}"))):
-                    yield descriptor, path
 
     def _before(self, event: Event) -> None:
         """Back up what an operation is about to change. If that is impossible, refuse it, which is better than the loss."""

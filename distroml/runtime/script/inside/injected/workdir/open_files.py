@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import _thread
 import contextlib
+import fcntl
 import os
+import stat
 from weakref import ref
 
 from .. import callers
@@ -141,6 +143,24 @@ class OpenFiles:
         self.appended[path] = self.appended.pop(path, True) and self.is_main_thread()
         for oldest in list(self.appended)[:-MAX_LOGS]:
             self.appended.pop(oldest, None)
+
+
+def writers() -> dict[int, str]:
+    """Return the path of each regular file that this process has open for writing, by descriptor."""
+    found = {}
+    for number in map(int, os.listdir("/proc/self/fd")):
+        with contextlib.suppress(OSError):  # that of the listing is closed by now
+            status, flags = os.fstat(number), fcntl.fcntl(number, fcntl.F_GETFL)
+            if flags & os.O_ACCMODE and stat.S_ISREG(status.st_mode) and status.st_nlink:
+                found[number] = os.readlink(f"/proc/self/fd/{number}")
+    return found
+
+
+def number_of(file: Any) -> int:
+    try:
+        return int(file.fileno())
+    except Exception:  # it is closed, or has none
+        return -1
 
 
 def moved_path(path: str, moved: Mapping[str, str]) -> str:

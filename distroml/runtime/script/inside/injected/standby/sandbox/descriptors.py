@@ -16,6 +16,7 @@ from weakref import WeakSet
 from ... import streams
 from ...line import obstacle
 from ...workdir import open_files
+from ...workdir.open_files import number_of
 from ...workdir.undo.versions import MAX_COPIED_BYTES
 from ..guard.places import SHARED_MEMORY
 from .shadow import copy_contents, place_of
@@ -214,13 +215,6 @@ class Muted:
             posix.ftruncate(nameless, posix.fstat(original).st_size)
             os.lseek(nameless, os.lseek(original, 0, os.SEEK_CUR), os.SEEK_SET)
         return nameless
-
-
-def number_of(file: Any) -> int:
-    try:
-        return int(file.fileno())
-    except Exception:  # it is closed, or has none
-        return -1
 
 
 def _is_plain(file: Any) -> bool:

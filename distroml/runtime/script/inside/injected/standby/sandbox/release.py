@@ -15,7 +15,8 @@ import stat
 import threading
 
 from ...workdir import open_files
-from .descriptors import identity_of, number_of, point
+from ...workdir.open_files import number_of
+from .descriptors import identity_of, point
 from .shadow import copy, copy_contents, make_folders, mode_of
 
 TYPE_CHECKING = False

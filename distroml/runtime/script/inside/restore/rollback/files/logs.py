@@ -18,6 +18,7 @@ import msgspec
 
 from distroml.runtime.script.inside.injected import streams
 from distroml.runtime.script.inside.injected.in_place import log_queues
+from distroml.runtime.script.inside.injected.workdir import open_files
 from distroml.runtime.script.inside.injected.workdir.open_files import MAX_LOGS, moved_path
 from distroml.runtime.script.inside.state.logs import buffers, keeper
 from distroml.runtime.script.inside.state.logs.ends import End
@@ -84,14 +85,16 @@ class RankLogs:
 
     def _adopt_open_files(self) -> None:
         """Find the file objects that were opened before ``open`` was watched. The search is spared if there are none."""
-        known = {_descriptor(file) for file, _ in self._opened.files()}
-        unseen = {number: path for number, path in _writers().items() if number not in known}
+        known = {open_files.number_of(file) for file, _ in self._opened.files()}
+        unseen = {
+            number: path for number, path in open_files.writers().items() if number not in known
+        }
         logs = {number: path for number, path in unseen.items() if self._is_log(path)}
         files: list[Any] = (
             [item for item in gc.get_objects() if type(item) in _FILE_TYPES] if logs else []
         )
         for file in sorted(files, key=lambda file: _FILE_TYPES.index(type(file))):
-            if path := logs.get(_descriptor(file)):
+            if path := logs.get(open_files.number_of(file)):
                 self._opened.add(file, _ENCODERS.get(os.path.splitext(path)[1], ""))
                 if type(file) in _BUFFERED and fcntl.fcntl(file, fcntl.F_GETFL) & os.O_APPEND:
                     self._recorder.count_appends(file, path)
@@ -107,22 +110,13 @@ def _links_in(folder: str) -> list[str]:
     return []
 
 
-def _writers() -> dict[int, str]:
-    """Return the path of each regular file that this process has open for writing, by descriptor."""
-    found = {}
-    for number in map(int, os.listdir("/proc/self/fd")):
-        with suppress(OSError):  # that of the listing is closed by now
-            status, flags = os.fstat(number), fcntl.fcntl(number, fcntl.F_GETFL)
-            if flags & os.O_ACCMODE and stat.S_ISREG(status.st_mode) and status.st_nlink:
-                found[number] = os.readlink(f"/proc/self/fd/{number}")
-    return found
-
-
 class Descriptors:
     """This process's descriptors for writing to outputs, as they are before a rollback."""
 
     def __init__(self, is_output: Callable[[str], bool]) -> None:
-        self.paths = {number: path for number, path in _writers().items() if is_output(path)}
+        self.paths = {
+            number: path for number, path in open_files.writers().items() if is_output(path)
+        }
         self._sizes = {number: _size(number) for number in self.paths}
         self._files = {number: _identity(number) for number in self.paths}
         self.reopened: dict[int, str] = {}
@@ -167,10 +161,3 @@ def _identity(file: int | str) -> list[int]:
         return streams.identity(file)
     except OSError:
         return []
-
-
-def _descriptor(file: Any) -> int:
-    try:
-        return int(file.fileno())
-    except Exception:  # it is closed, or has none
-        return -1
