@@ -9,7 +9,7 @@ from typing import Any, SupportsIndex, TypeVar, overload
 
 from distroml.errors import DistroMLError
 from distroml.runtime.script.inside import log
-from distroml.runtime.script.inside.fronts.frameworks.accelerate import epochs as accelerate
+from distroml.runtime.script.inside.fronts.frameworks import accelerate
 from distroml.runtime.script.inside.fronts.loops.marked import Marked
 from distroml.runtime.script.inside.fronts.loops.options import Options
 from distroml.runtime.script.inside.options import has_elastic

@@ -25,7 +25,7 @@ from distroml.model.jobs.evidence.sentences import GIVES_WAY
 from distroml.model.layout.obstacles import NoSnapshot, NotResumed, Obstacle
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.script.inside import controller, log
-from distroml.runtime.script.inside.fronts.loops import sites, starting
+from distroml.runtime.script.inside.fronts.loops import sites
 from distroml.runtime.script.inside.fronts.loops.data import passes
 from distroml.runtime.script.inside.fronts.loops.data.cursor import END
 from distroml.runtime.script.inside.fronts.loops.loop import (
@@ -215,7 +215,7 @@ class Nest:
 
     def _new_objects(self, options: Options) -> ScriptObjects:
         if not self._is_dormant or controller.awaits_front():  # it would change a framework's state
-            starting.count_as_script()
+            sites.count_as_script()
         # A variable that holds a marked iterable hides it from the search.
         iterables = {
             f"iterable of line {loop.cursor.line}": SimpleNamespace(of=loop.cursor.iterable)

@@ -16,8 +16,11 @@ from types import CodeType, FrameType
 from typing import NamedTuple
 
 from distroml.runtime.script.inside import log
+from distroml.runtime.script.inside.injected import callers
+from distroml.runtime.script.inside.state.counting import PROGRESS_BARS
 from distroml.runtime.script.inside.state.edits.lines import Lines
 from distroml.runtime.script.inside.state.variables.frames import is_function, values_in
+from distroml.runtime.training.state.values.variables import kinds, user_code
 from distroml.runtime.training.state.values.variables.kinds import SCALARS
 from distroml.runtime.training.state.values.variables.user_code import OURS, is_user_code
 
@@ -105,6 +108,16 @@ def is_asking(site: Site | None) -> bool:
     if site is None or site.statement is None or (asker := next(frames, None)) is None:
         return False
     return asker.f_code is site.statement[1] and asker.f_lasti == site.statement[2]
+
+
+def count_as_script() -> None:
+    """Treat the package that has the marked loop as the script's own code, even if it is installed like a library."""
+    for module in map(callers.module_of, callers.frames()):
+        if (package := module.partition(".")[0]) not in (*OURS, *PROGRESS_BARS):
+            if not is_user_code(module):
+                user_code.set_adapter_modules([package])
+                kinds.forget_classes()
+            return
 
 
 def _frames() -> Iterator[FrameType]:

@@ -13,7 +13,6 @@ from weakref import WeakSet
 
 from distroml.model.layout.obstacles import Obstacle, Unsupported
 from distroml.runtime.script.inside import controller
-from distroml.runtime.script.inside.fronts.frameworks.accelerate import epochs
 from distroml.runtime.script.inside.fronts.frameworks.accelerate.loop import LOADERS, Loop
 from distroml.runtime.script.inside.fronts.frameworks.shared import sharding
 from distroml.runtime.script.inside.fronts.frameworks.shared.hooking import (
@@ -30,7 +29,8 @@ _ACCELERATOR = "accelerate.accelerator:Accelerator"
 _NUMBERED = re.compile(r"checkpoint_\d+")
 
 
-def install() -> None:
+def install() -> Callable[[range, Iterable[int], Any], Iterable[int]]:
+    """Hook ``Accelerator``, and return the function that implements ``distroml.epochs``."""
     support = _Support()
     hooks: dict[Need, Hook] = {
         Need(f"{_ACCELERATOR}.backward"): support.backward,
@@ -38,10 +38,10 @@ def install() -> None:
         Need(f"{_ACCELERATOR}.log"): support.log,
     }
     IN_PLACE.steer(resolve_name(_ACCELERATOR), "__init__", support.construct)
-    epochs.follow = support.follow
     support.unfit = why_unfit([*hooks, *LOADERS])
     if not support.unfit:
         install_hooks(hooks)
+    return support.follow
 
 
 class _Support:
