@@ -209,9 +209,8 @@ class StateSaver:
             self._stored.fetch(turn.join.rank, lambda: self._check(turn))
         except NotMet:
             pass
-        except (
-            Exception
-        ) as error:  # the ranks then find a file missing, and go on without the state
+        except Exception as error:
+            # The ranks then find a file missing, and go on without the state.
             say(f"distroml: the stored state could not be fetched: {error}")
         finally:
             self.is_fetching, self._has_fetched = False, True
@@ -257,9 +256,8 @@ class StateSaver:
                             return whole[0].step
         except NotMet:
             pass
-        except (
-            Exception
-        ) as error:  # the script may have written the arenas with another version of DistroML
+        except Exception as error:
+            # The script may have written the arenas with another version of DistroML.
             if turn is self._turn:
                 say(f"distroml: node '{self._node}' could not store its part of the state: {error}")
         return -1

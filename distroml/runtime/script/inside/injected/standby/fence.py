@@ -245,9 +245,8 @@ class Fence:
                 if signal.getsignal(number) == handler:
                     signal.signal(number, signal.SIG_IGN)  # which drops one that is pending
                     signal.signal(number, self._earlier_handlers[number])
-        elif (
-            signal.getsignal(signal.SIGURG) == self._on_release
-        ):  # only the main thread can do that
+        elif signal.getsignal(signal.SIGURG) == self._on_release:
+            # Only the main thread can do that.
             signal.raise_signal(signal.SIGURG)
 
     def _on_second_used(self, *_: object) -> None:

@@ -171,9 +171,8 @@ class Boundaries:
         if self._threads is None:
             from .saving_threads import SavingThreads
 
-            tell = (
-                None if self.external else self._tell_saving
-            )  # no worker scans an external folder
+            # No worker scans an external folder.
+            tell = None if self.external else self._tell_saving
             self._threads = SavingThreads(self.working_directory(), tell)
         return self._threads
 

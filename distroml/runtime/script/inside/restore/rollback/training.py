@@ -101,9 +101,8 @@ def peek(is_own: Callable[[object], bool]) -> Training | None:
 
     Otherwise the next call of ``begin`` finds everything as it was. All ranks must call this.
     """
-    is_restart = (
-        os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0"
-    )  # a standby process waits here
+    # A standby process waits here.
+    is_restart = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0"
     has_kept = is_restart and bool(os.environ.get(line.STATE_SOCKET))
     may_have_one = line.FROM_MEMORY in os.environ or has_kept or _has_put_back
     if _begun or line.AMONG_SURVIVORS in os.environ or not may_have_one:

@@ -51,9 +51,8 @@ class Witness:
     def hear(self, message: pipe.News) -> None:
         """Take note of one of the script's messages."""
         pid = self._program.pid
-        if isinstance(
-            message, pipe.Stepped | pipe.Counted | pipe.Meets
-        ):  # it has got over its errors
+        if isinstance(message, pipe.Stepped | pipe.Counted | pipe.Meets):
+            # It has got over its errors.
             self._raises = self._raised = self._disk = None
         elif isinstance(message, pipe.Started):
             self._is_python |= message.pid == pid

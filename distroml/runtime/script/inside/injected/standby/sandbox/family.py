@@ -70,9 +70,8 @@ class Child:
 
     def stage(self) -> bytes:
         """Return the parent's stage."""
-        if (
-            not self._descriptors
-        ):  # a parent removes its shadow, but a worker the whole program directory
+        if not self._descriptors:
+            # A parent removes its shadow, but a worker the whole program directory.
             return LEFT if posix.access(os.path.dirname(self._top), os.F_OK) else STEPS
         try:
             return os.pread(self._descriptors[0], 1, 0)

@@ -132,9 +132,8 @@ def finish(root: str) -> list[str]:
     with contextlib.suppress(OSError):
         os.unlink(plan)
     for move in () if warnings else moves:
-        if move.source.startswith(
-            root + os.sep
-        ):  # or the script could not overwrite it without a copy
+        if move.source.startswith(root + os.sep):
+            # With this second name, the script could not overwrite it without a copy.
             with contextlib.suppress(OSError):
                 os.unlink(move.source)
     return warnings

@@ -137,10 +137,8 @@ class Rollback:
         steps = [item for verdict in decided for item in verdict.wanted.items()]
         wanted = dict(steps)
         final = set(wanted.values())
-        for (
-            path,
-            old,
-        ) in steps:  # a save of the lost steps that a restart's setup has replaced since
+        # Keep each save of the lost steps that a restart's setup has replaced since.
+        for path, old in steps:
             if old in self._held and old not in final:
                 self._aside.keep(self._held[old], path)
         dropped = [

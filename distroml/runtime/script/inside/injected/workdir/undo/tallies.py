@@ -141,9 +141,8 @@ class Tally:
             if is_finalizing() or callers.is_sandboxed:
                 return plain(data)
             size, view = 0, memoryview(data).cast("B")
-            UNDO.safely(
-                self.add, key, view
-            )  # first, since the file for the tally may still have to be made
+            # First, since the file for the tally may still have to be made.
+            UNDO.safely(self.add, key, view)
             try:
                 size = plain(data)
             finally:

@@ -204,9 +204,8 @@ class Holdings:
                 reserve=reserve,
             )
             if group.rank == plan.source:
-                self._state_at(
-                    plan.boundary
-                )  # raises if the script has changed its tensors meanwhile
+                # This raises if the script has changed its tensors meanwhile.
+                self._state_at(plan.boundary)
         if group.rank not in plan.newcomers:
             return
         self.journal.sections.update(arrived)  # an outline lacks results

@@ -80,9 +80,8 @@ class Calls:
         ):
             status, report = self._descriptors.pop(descriptor)
             with callers.Unseen(), contextlib.suppress(OSError):
-                if os.path.samestat(
-                    now := os.fstat(descriptor), status
-                ):  # or a file object has closed it
+                # A file object may have closed the descriptor.
+                if os.path.samestat(now := os.fstat(descriptor), status):
                     report(watches.CLOSED, versions.stamp_from(now, f"/proc/self/fd/{descriptor}"))
 
     def _after(self, handle: Callable[..., Any], *arguments: Any) -> Any:

@@ -81,9 +81,8 @@ class Sparing:
             return place != EVERYWHERE and bool(self.until_ns.get(place))
         if kind == events.REMOVE_TREE:  # the events of its files follow
             return False
-        if (
-            path in self._spared
-        ):  # the script may be waiting for it to go, as when it counts its saves
+        if path in self._spared:
+            # The script may be waiting for it to go, as when it counts its saves.
             self._keep(path)
             return False
         inner = (other for other in self._spared if set_aside.is_within(other, path))
