@@ -71,9 +71,8 @@ def await_release() -> None:
 
 def skips_steps() -> bool:
     """Return whether this rehearsal should make no step, because it is needed or an earlier one has failed in its steps."""
-    return (gate := log.rank().rehearsal) is not None and (
-        gate.is_needed or gate.orders["skips_steps"]
-    )
+    gate = log.rank().rehearsal
+    return gate is not None and (gate.is_needed or gate.orders["skips_steps"])
 
 
 def why_not_discarding() -> Obstacle | None:

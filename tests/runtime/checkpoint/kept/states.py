@@ -4,8 +4,7 @@ from distroml.runtime.checkpoint.kept import format, weights
 from distroml.runtime.checkpoint.kept.folder import StateFolder
 from distroml.runtime.script.inside.restore.rollback.blobs.tensors import State
 from distroml.runtime.script.inside.state.capture.digests import digests_of
-from distroml.runtime.script.inside.state.capture.stateful import Accessors
-from distroml.runtime.script.inside.state.inventory import Inventory
+from distroml.runtime.script.inside.state.inventory import Accessors, Inventory
 from distroml.runtime.training.state.values.tensor_bytes import tensor_view
 
 

@@ -29,8 +29,7 @@ from distroml.runtime.script.inside.restore.rollback.warm import loop as warm
 from distroml.runtime.script.inside.restore.rollback.warm.loop import WarmLoop
 from distroml.runtime.script.inside.state import alone
 from distroml.runtime.script.inside.state.capture.byte_logs import ByteLog
-from distroml.runtime.script.inside.state.capture.stateful import Accessors, Stateful
-from distroml.runtime.script.inside.state.inventory import Inventory
+from distroml.runtime.script.inside.state.inventory import Accessors, Inventory, Stateful
 from distroml.runtime.script.inside.state.loaders import tracking
 from distroml.runtime.script.inside.state.variables.changes import Changes
 
@@ -129,11 +128,6 @@ _own_save: OwnSave = int
 def awaits_front() -> bool:
     """Return whether neither a marked loop nor a framework's loop has been announced."""
     return not _observed.name
-
-
-def rehearses_marked_loop() -> bool:
-    """Return whether this process rehearses as a rank whose loop has turned out to be marked."""
-    return replay_if_rehearsing() is not None
 
 
 def observe_framework(name: str, own_save: OwnSave = int, *, may_be_marked: bool = False) -> None:

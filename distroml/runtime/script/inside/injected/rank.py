@@ -13,38 +13,13 @@ import os
 import sys
 import time
 
-from . import callers, launchers
+from . import callers, launchers, line
 from .evidence import appends, collectives, crashes, exceptions, stacks
 from .hooks import switches, table
 from .hooks.imports import Imports
 from .hooks.table import RENDEZVOUS, SAVES, STEPS
 from .in_place import loading
-from .line import (
-    AMONG_SURVIVORS,
-    CAUGHT_UP,
-    DIRECTORY,
-    DRILL,
-    ENDPOINT_PORT,
-    FILE_CLOCK,
-    FILES,
-    FROM_MEMORY,
-    FRONTS,
-    GATE,
-    IMPORTS,
-    IN_PLACE,
-    JOINS,
-    LAUNCHER,
-    LIST_HOOKS,
-    ORIGINALS,
-    RECORDING,
-    REHEARSES,
-    RESTART,
-    SANDBOX,
-    STATE_DIR,
-    Line,
-    is_left_running,
-    is_under_torchrun,
-)
+from .line import Line
 from .workdir import events, renames
 from .workdir.boundaries import Boundaries
 from .workdir.resume_option import ResumeOption
@@ -88,29 +63,30 @@ current: Rank | None = None
 def install() -> None:
     """Install all hooks if a worker started this process. Called once at interpreter startup."""
     global current
-    directory = os.environ.get(DIRECTORY)
+    directory = os.environ.get(line.DIRECTORY)
     if not directory:
         return
-    if GATE not in os.environ and SANDBOX not in os.environ and is_left_running(directory):
+    is_standby = line.GATE in os.environ
+    if not is_standby and line.SANDBOX not in os.environ and line.is_left_running(directory):
         return  # no worker listens, and no recovery will need what the hooks record
     for name in switches.turned_off(os.environ.get(switches.VARIABLE, "")):
         table.FEATURES[name].is_on = False
-    if GATE in os.environ and not table.STANDBY.is_on:
+    if is_standby and not table.STANDBY.is_on:
         os._exit(1)  # the worker could not see the setting; nothing would hold the script back
     if table.STACKS.is_on:
         stacks.install(directory)
         atexit.register(stacks.leave_last_dump, directory)
         table.STACKS.note("stack-signals")
     renames.install()
-    line, imports = Line(directory), Imports(os.path.join(directory, IMPORTS))
+    pipe, imports = Line(directory), Imports(os.path.join(directory, line.IMPORTS))
     events.install(imports)
     boundaries = Boundaries(directory)  # it reads a file, at which the fence would stop
     has_edits = boundaries.external and table.EDITS.is_on  # nobody edits submitted code
-    sources = _sources(line) if has_edits else None
+    sources = _sources(pipe) if has_edits else None
     crashes.install(directory, imports)
-    current = Rank(directory, line, imports, boundaries, sources)
-    gate = current.stand_by() if GATE in os.environ else None
-    if SANDBOX in os.environ:
+    current = Rank(directory, pipe, imports, boundaries, sources)
+    gate = current.stand_by() if is_standby else None
+    if line.SANDBOX in os.environ:
         current.sandbox.join()
     current.watch(imports, directory)
     atexit.register(current.loop_ended)  # first, so that it runs after a loop's own handler
@@ -118,19 +94,19 @@ def install() -> None:
         current.guard_files(directory)
     else:
         gate.on_release.append(lambda: current.guard_files(directory))
-        if IN_PLACE in os.environ:
+        if line.IN_PLACE in os.environ:
             # The frameworks call gc.collect() before they train, and survivors would wait while it walks all imports.
             gate.on_release.append(gc.freeze)
-    if LAUNCHER in os.environ and gate is None:
+    if line.LAUNCHER in os.environ and gate is None:
         from . import streams
 
         streams.copy_to_log(directory)
-    if (orders := os.environ.get(DRILL)) and table.DRILL.is_on:
+    if (orders := os.environ.get(line.DRILL)) and table.DRILL.is_on:
         from .drill import recorder
 
         current.tell_drill = recorder.install(orders, imports, current, gate).note
     imports.install()
-    line.tell("Started", os.getpid())
+    pipe.tell("Started", os.getpid())
     if sources is not None:
         sources.install()
         if gate is None:
@@ -145,11 +121,11 @@ def install() -> None:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGURG])
 
 
-def _sources(line: Line) -> Sources | None:
+def _sources(pipe: Line) -> Sources | None:
     from .sources import Sources
 
     try:
-        return Sources(line.tell)
+        return Sources(pipe.tell)
     except OSError:  # the current directory is gone
         return None
 
@@ -160,19 +136,22 @@ class Rank:
     def __init__(
         self,
         directory: str,
-        line: Line,
+        pipe: Line,
         imports: Imports,
         boundaries: Boundaries,
         sources: Sources | None = None,
     ) -> None:
-        self._directory, self._line, self._imports = directory, line, imports
-        self._boundaries = boundaries
+        self._directory, self._line, self._imports = directory, pipe, imports
+        self._boundaries, self.tell = boundaries, pipe.tell
+        self.has_saved, self.keep_saves = boundaries.has_saved, boundaries.keep
+        self.is_saving_in_background = boundaries.is_saving_in_background
+        self.step_committed = boundaries.end_save
         self._gate: Gate | None = None
         self._rehearsal: Rehearsal | None = None
         self._sandbox: Sandbox | None = None
-        line.is_dry = lambda: self.is_dry
+        pipe.is_dry = lambda: self.is_dry
         self.sources = sources
-        self._exceptions = exceptions.Reporter(line, self._is_held)
+        self._exceptions = exceptions.Reporter(pipe, self._is_held)
         self._stepped: set[int] = set()
         """The optimizers that took part in the present step."""
         self._trainer: tuple[int, int] | None = None
@@ -230,8 +209,8 @@ class Rank:
             for name in _NEEDED_AT_RELEASE:
                 with contextlib.suppress(ImportError):
                     __import__(name)
-            place = self._directory, int(os.environ.pop(GATE)), self._line, self._imports
-            if os.path.exists(os.path.join(self._directory, RECORDING)):
+            place = self._directory, int(os.environ.pop(line.GATE)), self._line, self._imports
+            if os.path.exists(os.path.join(self._directory, line.RECORDING)):
                 self._gate = self._rehearsal = Rehearsal(*place, self.sandbox)
             else:
                 self._gate = Gate(*place)
@@ -243,11 +222,8 @@ class Rank:
         return self._gate
 
     def write_recording(self, recording: bytes) -> None:
-        with callers.Unseen(), open(os.path.join(self._directory, RECORDING), "wb") as file:
+        with callers.Unseen(), open(os.path.join(self._directory, line.RECORDING), "wb") as file:
             file.write(recording)
-
-    def tell(self, kind: str, *fields: object) -> None:
-        self._line.tell(kind, *fields)
 
     def resume_after(self, await_release: Callable[[], dict[str, str]]) -> None:
         """Wait as a survivor that has discarded its step, and then become a rank of the next generation."""
@@ -267,7 +243,7 @@ class Rank:
     def watch(self, imports: Imports, directory: str) -> None:
         """Install the hooks of the features that are on, or arrange for that when their libraries are imported."""
         # Removed, since the script's own children are no ranks.
-        if os.environ.pop(LIST_HOOKS, "").lower() in ("1", "true"):
+        if os.environ.pop(line.LIST_HOOKS, "").lower() in ("1", "true"):
             self._list_hooks()
         if table.WATCH.is_on:
             imports.after("torch", functools.partial(self._watch_training, imports))
@@ -281,8 +257,8 @@ class Rank:
         if table.COMPILE_CACHE.is_on:
             imports.after("torch._inductor.codecache", self._watch_compiler)
         self.watch_saves()
-        may_restart = LAUNCHER in os.environ and (self._gate is not None or RESTART in os.environ)
-        if may_restart and table.SET_ASIDE.is_on:
+        may_restart = self._gate is not None or line.RESTART in os.environ
+        if may_restart and line.LAUNCHER in os.environ and table.SET_ASIDE.is_on:
             self._resume_option = ResumeOption(imports)
         for module, name, around in (
             ("torch.distributed.distributed_c10d", "init_process_group", self._meet),
@@ -306,29 +282,30 @@ class Rank:
         undo.
         """
         self._boundaries.begin_journal()
-        if LAUNCHER in os.environ:
+        if line.LAUNCHER in os.environ:
             appends.watch(self._line)
-        generation = os.environ.get(FROM_MEMORY)
+        generation = os.environ.get(line.FROM_MEMORY)
         if generation and table.UNDO.is_on:  # before the next guard, which empties files
             self._record_changes(int(generation)).begin_setup()
-        if state := os.environ.get(STATE_DIR):
+        if state := os.environ.get(line.STATE_DIR):
             from .workdir.external.state_folder import StateFolder
 
             StateFolder(state).install()
-        if self._resume_option is not None and RESTART in os.environ:
+        if self._resume_option is not None and line.RESTART in os.environ:
             self._guard_unread_saves(directory, self._resume_option)
-        if IN_PLACE in os.environ:
+        if line.IN_PLACE in os.environ:
             from .in_place.removals import Removals
 
             Removals(directory, os.environ.get("RANK", "0")).install()
-        if began_ns := os.environ.get(JOINS):
+        if began_ns := os.environ.get(line.JOINS):
             from .in_place.originals import Guard, Originals
             from .workdir import open_files
             from .workdir.undo.aside import Aside
             from .workdir.undo.segments import Run
 
             folder, notes = (
-                os.path.realpath(os.path.join(directory, path)) for path in (FILES, ORIGINALS)
+                os.path.realpath(os.path.join(directory, path))
+                for path in (line.FILES, line.ORIGINALS)
             )
             originals = Originals(folder, notes)
             if external := self._boundaries.external:
@@ -337,14 +314,14 @@ class Rank:
                 aside = Aside(run, external["folder"], start, is_external=True)
                 originals = Originals(external["folder"], external["originals"], notes, aside)
             seen_as = self._boundaries.working_directory()
-            over = os.path.join(directory, CAUGHT_UP)
+            over = os.path.join(directory, line.CAUGHT_UP)
             self._guard = Guard(originals, seen_as, int(began_ns), over)
             if open_files.current is not None:
                 open_files.current.divert_shared_logs()
 
     def undo_log(self, generation: int) -> Recorder | None:
         """Return the recorder of this process's changes to files, for a script that has come to its loop."""
-        os.environ.pop(FROM_MEMORY, None)
+        os.environ.pop(line.FROM_MEMORY, None)
         if not table.UNDO.is_on:
             return None
         if self._recorder is not None and self._recorder.generation < generation:
@@ -360,7 +337,7 @@ class Rank:
 
         folder, is_external = self._boundaries.working_directory(), bool(self._boundaries.external)
         self._recorder = Recorder(
-            os.environ[DIRECTORY], folder, generation, is_external=is_external
+            os.environ[line.DIRECTORY], folder, generation, is_external=is_external
         )
         self._recorder.changes.before_taking = self._keep_if_unread
         self._recorder.install(self._imports)
@@ -373,40 +350,25 @@ class Rank:
     def _guard_unread_saves(self, directory: str, option: ResumeOption) -> None:
         from .workdir.unread_saves import UnreadSaves
 
-        folder, orders = self._boundaries.working_directory(), json.loads(os.environ[RESTART])
+        folder, orders = self._boundaries.working_directory(), json.loads(os.environ[line.RESTART])
         self._unread = UnreadSaves(directory, folder, orders, self._line, option.advice)
-        if JOINS in os.environ or AMONG_SURVIVORS in os.environ:
+        if line.JOINS in os.environ or line.AMONG_SURVIVORS in os.environ:
             self._unread.resumes_from_memory()
-            self._unread.is_paused = JOINS in os.environ  # what its setup changes is put back
+            self._unread.is_paused = line.JOINS in os.environ  # what its setup changes is put back
         self._unread.install()
 
     def caught_up(self) -> None:
         """Report a step boundary with the job's state. In a newcomer, undo what its setup has done to existing files."""
-        if self._has_caught_up or IN_PLACE not in os.environ:
+        if self._has_caught_up or line.IN_PLACE not in os.environ:
             return
         self._has_caught_up = True
         if self._guard is not None:
-            os.environ.pop(JOINS, None)
+            os.environ.pop(line.JOINS, None)
             self._guard.end()
             if self._unread is not None:
                 self._unread.is_paused = False
         self._boundaries.watch_saves()
         self._line.tell("CaughtUp", self._own_step())
-
-    def has_saved(self) -> bool:
-        """Return whether this rank has written a checkpoint that ``keep_saves`` would wait for."""
-        return self._boundaries.has_saved()
-
-    def is_saving_in_background(self) -> bool:
-        return self._boundaries.is_saving_in_background()
-
-    def keep_saves(self) -> None:
-        """Wait, between two steps, until what this rank saved in the last one would survive the loss of its node."""
-        self._boundaries.keep()
-
-    def step_committed(self) -> None:
-        """Report that no ``distroml.elastic`` rank will repeat this step, so its saves are complete."""
-        self._boundaries.end_save()
 
     def loop_ended(self) -> None:
         self._boundaries.watch_saves(watches=False)
@@ -502,7 +464,7 @@ class Rank:
             sys.stderr.write(
                 "distroml: this script starts its own ranks, and each worker runs all of them; you probably want --workers 1\n"
             )
-        if REHEARSES in os.environ and "distroml" in sys.modules:
+        if line.REHEARSES in os.environ and "distroml" in sys.modules:
             meet = _with_detachable_groups(meet)
         try:
             return meet(*arguments, **named)
@@ -554,7 +516,7 @@ class Rank:
     def _note_save(self) -> None:
         if not self._is_saving and self._trainer == _own_thread():
             self._is_saving = True
-            self._line.tell("SaveBegins", time.clock_gettime_ns(FILE_CLOCK), self._own_step())
+            self._line.tell("SaveBegins", time.clock_gettime_ns(line.FILE_CLOCK), self._own_step())
             if self._watch is not None:
                 self._watch.saves()
 
@@ -596,10 +558,10 @@ class Rank:
             self._trainer = _own_thread()
             self._wait("trains")
             if is_first:
-                now_ns = time.clock_gettime_ns(FILE_CLOCK)
+                now_ns = time.clock_gettime_ns(line.FILE_CLOCK)
                 self._line.tell("Trains", now_ns, _needs_resume_argument(), _has_framework())
                 launchers.note_rank()
-                if self._recorder is not None and FROM_MEMORY in os.environ:
+                if self._recorder is not None and line.FROM_MEMORY in os.environ:
                     self._recorder.trains_in_setup()
             if self._is_saving:
                 self._is_saving = False
@@ -644,14 +606,14 @@ def _has_framework() -> bool:
 
 def _with_detachable_groups(meet: Callable[..., Any]) -> Callable[..., Any]:
     with contextlib.suppress(Exception):  # it may have another version of DistroML, or of torch
-        meet = importlib.import_module(os.environ[FRONTS]).with_detachable_groups(meet)
+        meet = importlib.import_module(os.environ[line.FRONTS]).with_detachable_groups(meet)
     return meet
 
 
 def _is_started_by_script() -> bool:
     import multiprocessing
 
-    return is_under_torchrun() or multiprocessing.parent_process() is not None
+    return line.is_under_torchrun() or multiprocessing.parent_process() is not None
 
 
 def _create_store(
@@ -659,10 +621,10 @@ def _create_store(
 ) -> Any:
     """Connect to the worker's c10d store, or let a script that chose another port host its own there."""
     store_host, _, store_port = os.environ.get("DISTROML_STORE", "").rpartition(":")
-    is_endpoint = str(port) == os.environ.get(ENDPOINT_PORT) and not is_under_torchrun()
+    is_endpoint = str(port) == os.environ.get(line.ENDPOINT_PORT) and not line.is_under_torchrun()
     if str(port) == store_port or (is_endpoint and store_port):
         host, port = store_host.strip("[]"), int(store_port)  # also if the script says "localhost"
-    elif not is_under_torchrun():
+    elif not line.is_under_torchrun():
         os.environ["TORCHELASTIC_USE_AGENT_STORE"] = "False"
     return launchers.without_earlier_keys(create(host, port, *more, **named))
 
@@ -677,7 +639,7 @@ def _initialize_jax(
     **named: Any,
 ) -> Any:
     """Pass the rank and world size to JAX, which by itself reads them only from schedulers like Slurm."""
-    if LAUNCHER in os.environ:  # torchrun sets no variables for JAX
+    if line.LAUNCHER in os.environ:  # torchrun sets no variables for JAX
         return initialize(state, coordinator_address, num_processes, process_id, *more, **named)
     count = int(os.environ["JAX_NUM_PROCESSES"]) if num_processes is None else num_processes
     own = int(os.environ["JAX_PROCESS_ID"]) if process_id is None else process_id

@@ -294,9 +294,8 @@ class Session:
 
     def check_for_saves(self) -> None:
         is_training = self.loop is not None and self.loop.boundary != OPENING
-        if is_training and any(
-            self._gather(bytes([bool(log.rank().has_saved())]), is_repeatable=False)
-        ):
+        has_saved = bytes([bool(log.rank().has_saved())])
+        if is_training and any(self._gather(has_saved, is_repeatable=False)):
             self.before_save()
 
     def weights_loaded(self) -> None:

@@ -7,12 +7,24 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple, Protocol
 
 from torch import nn
 
-from distroml.runtime.script.inside.state.capture.stateful import Accessors, Stateful
 from distroml.runtime.script.inside.state.variables.changes import Changes, Scanning
+
+
+class Stateful(Protocol):
+    def state_dict(self) -> Any: ...
+
+    def load_state_dict(self, state: Any, /) -> object: ...
+
+
+class Accessors(NamedTuple):
+    """A ``Stateful`` made of two functions."""
+
+    state_dict: Callable[[], Any]
+    load_state_dict: Callable[[Any], object]
 
 
 @dataclass(eq=False)

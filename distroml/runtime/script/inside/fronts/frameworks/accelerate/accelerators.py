@@ -21,6 +21,7 @@ from distroml.runtime.script.inside.fronts.frameworks.shared.hooking import (
     guarded,
     install_hooks,
 )
+from distroml.runtime.script.inside.groups.recorded import replay_if_rehearsing
 from distroml.runtime.script.inside.injected import callers
 from distroml.runtime.script.inside.injected.hooks.table import IN_PLACE
 from distroml.runtime.script.inside.probing import Need, why_unfit
@@ -72,7 +73,7 @@ class _Support:
         """
         if self.unfit:
             controller.fall_back(self.unfit)
-        elif not controller.rehearses_marked_loop():
+        elif replay_if_rehearsing() is None:  # or this rank's loop has turned out to be marked
             with guarded(_ACCELERATOR):
                 items = self._follow(numbers, items, frame)
         return items
