@@ -20,7 +20,6 @@ from distroml.runtime.script.inside.controller import resuming
 from distroml.runtime.script.inside.controller.replay import ReplayWithSnapshots
 from distroml.runtime.script.inside.controller.resuming import OwnSave
 from distroml.runtime.script.inside.controller.rollback import Rollback
-from distroml.runtime.script.inside.groups.recorded import replay_if_rehearsing
 from distroml.runtime.script.inside.options import options_in
 from distroml.runtime.script.inside.restore.replay.loop import ResumePoint
 from distroml.runtime.script.inside.restore.replay.session import session

@@ -42,8 +42,9 @@ def trap(place: str) -> None:
 
 def install() -> None:
     """The places that every script has."""
-    IN_PLACE.steer(controller, "step_boundary", _step_boundary)
-    IN_PLACE.steer(controller, "end_of_training", functools.partial(_before, "end"))
+    for kind in (type(session), controller.ReplayWithSnapshots, controller.Rollback):
+        IN_PLACE.steer(kind, "step_boundary", _step_boundary)
+        IN_PLACE.steer(kind, "end_of_training", functools.partial(_before, "end"))
     IN_PLACE.steer(Holdings, "exchange", functools.partial(_before, "transfer"))
     IN_PLACE.steer(session, "exit", functools.partial(_before, "exit"))
     IN_PLACE.steer(session, "updated", _updated)
@@ -99,8 +100,10 @@ def _before(place: str, call: Callable[..., Any], *arguments: Any) -> Any:
     return call(*arguments)
 
 
-def _step_boundary(call: Callable[..., Any], step: int, *more: Any, **named: Any) -> None:
-    call(step, *more, **named)
+def _step_boundary(call: Callable[..., Any], recovery: Any, step: int, *more: Any) -> None:
+    call(recovery, step, *more)
+    if recovery is not controller.recovery:  # it only serves that one
+        return
     if session.is_behind:
         trap("replay")
     trap(f"top {step}")
