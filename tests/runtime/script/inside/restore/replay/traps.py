@@ -100,8 +100,10 @@ def _before(place: str, call: Callable[..., Any], *arguments: Any) -> Any:
     return call(*arguments)
 
 
-def _step_boundary(call: Callable[..., Any], recovery: Any, step: int, *more: Any) -> None:
-    call(recovery, step, *more)
+def _step_boundary(
+    call: Callable[..., Any], recovery: Any, step: int, *more: Any, **named: Any
+) -> None:
+    call(recovery, step, *more, **named)
     if recovery is not controller.recovery:  # it only serves that one
         return
     if session.is_behind:
