@@ -277,6 +277,8 @@ class Membership:
             is_from_memory=not self._has_survivors and any(offer.has_arenas for offer in offers),
         )
         self._is_from_memory = restart.is_from_memory
+        if restart.is_from_memory:  # the rollback cuts the logs, so nothing comes twice
+            self.progress.appended = set()
         self._carrier = Carrier(run, join, offers)
         manager.prepare(join, self._while_preparing, restart)
         if self._context.orders.should_stop(join.generation) and not self._has_survivors:
