@@ -24,8 +24,11 @@ from distroml.runtime.script.inside.groups.plain import plain_groups
 from distroml.runtime.training import torch_compat
 from distroml.runtime.training.communication.backends.sockets import open_sockets, shut_down
 
-MAX_UNMARKED_UPDATES: Final = 8
-"""The number of optimizer steps before any marked loop after which the groups only pass calls on."""
+MAX_UNMARKED_UPDATES: Final = 256
+"""The number of optimizer steps before any marked loop after which the groups only pass calls on.
+
+It leaves room for a warm-up or a search for the learning rate. Until then, an unmarked script pays for the recording.
+"""
 
 
 class Link:
