@@ -77,6 +77,7 @@ def _rehearse(recording: Path) -> None:
         withdraw=lambda obstacle: recording.unlink(missing_ok=True),
         is_rehearsing=lambda: bool(held),
         recording=recording.read_bytes,
+        begin_steps=lambda: None,
         skips_steps=lambda: print(DRY_STEP),
         await_release=held.clear,
         refuse=refuse,
