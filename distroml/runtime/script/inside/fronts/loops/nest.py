@@ -325,6 +325,7 @@ class Nest:
         # A state directory should end up with the final weights.
         is_due = self._training.keeps_state and not loop.outer and loop.is_at_last_number
         if obstacle := next(filter(None, map(self._obstacle_of, loops)), None):
+            self._owes_summary = False  # a snapshot between epochs would not keep its promise
             self._training.miss(self._step, obstacle)
         elif loop.is_epochs and self._names_objects_inside:
             self._training.count(self._step)  # a restart would not know them yet
