@@ -23,11 +23,12 @@ MAX_REMEMBERED_TYPES: Final = 1024
 
 _describing: Final = threading.RLock()
 # A child that was forked amid a description would keep it unfinished for ever.
-os.register_at_fork(
-    before=_describing.acquire,
-    after_in_parent=_describing.release,
-    after_in_child=_describing.release,
-)
+if hasattr(os, "register_at_fork"):  # the client also runs on Windows
+    os.register_at_fork(
+        before=_describing.acquire,
+        after_in_parent=_describing.release,
+        after_in_child=_describing.release,
+    )
 
 
 @functools.lru_cache(MAX_REMEMBERED_TYPES)
