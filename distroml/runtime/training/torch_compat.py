@@ -55,6 +55,7 @@ class Part(Enum):
     GPUS = "exchanges between GPUs"
     FSDP1 = "snapshots of scripts with FSDP1"
     FSDP1_EXPORT = "the export of FSDP1's weights from a state directory"
+    SCHEDULES = "a new schedule in a continued run"
     IN_PLACE = "recovery in place"
     """In-place recovery. If its APIs are missing, scripts restart instead."""
     SCRIPTS = "some hooks of standby processes"
@@ -761,6 +762,17 @@ def _is_of_class(value: object, name: str) -> bool:
     return isinstance(value, getattr(sys.modules.get(_FSDP1), name, ()))
 
 
+# --- schedulers of the learning rate ---------------------------------------------------------------------------------
+
+
+def _sequential_scheduler() -> object:
+    return _stub_of(torch.optim.lr_scheduler.SequentialLR)
+
+
+SCHEDULER_PARTS = _attribute(Part.SCHEDULES, "SequentialLR._schedulers", _sequential_scheduler)
+SCHEDULER_MILESTONES = _attribute(Part.SCHEDULES, "SequentialLR._milestones", _sequential_scheduler)
+
+
 # --- in a script's own interpreter ---------------------------------------------------------------------------------
 
 # ``runtime/script/inside/injected`` runs before torch is imported, and in interpreters without DistroML. So it spells these names itself,
@@ -778,6 +790,7 @@ _late(Part.SCRIPTS, "torch:_C._dynamo.eval_frame._FrameAction")
 _late(Part.SCRIPTS, "torch:_C._dynamo.eval_frame._FrameExecStrategy")
 _late(Part.SCRIPTS, "torch.distributed.tensor:DTensor._local_tensor")
 _late(Part.SCRIPTS, "torch.nn.parallel:DistributedDataParallel._distributed_broadcast_coalesced")
+_late(Part.SCRIPTS, "torch.utils.data.dataloader:_BaseDataLoaderIter")
 _late(Part.SCRIPTS, "torch.utils.data.dataloader:_SingleProcessDataLoaderIter._next_data")
 _late(Part.SCRIPTS, "torch.utils.data.dataloader:_MultiProcessingDataLoaderIter._next_data")
 _late(Part.SCRIPTS, "torch.utils.data._utils.signal_handling:_set_worker_signal_handlers")

@@ -64,6 +64,9 @@ NOT_OF_TORCH = {
     "runtime/script/inside/fronts/frameworks/trainer/saves.py": {
         "transformers.trainer:Trainer._rotate_checkpoints"
     },
+    "runtime/script/inside/fronts/loops/nest.py": {"_objects"},
+    "runtime/script/inside/state/edits/schedules.py": {"_momentum"},
+    "runtime/script/inside/injected/standby/guard/policy.py": {"__KMP_REGISTERED_LIB_"},
     "runtime/script/inside/state/logs/buffers.py": {"_buffer"},
     "runtime/script/inside/groups/detachable/taint.py": {"_like"},
     "runtime/script/inside/groups/detachable/work.py": {"work._real"},

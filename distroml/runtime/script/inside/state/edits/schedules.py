@@ -12,9 +12,9 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from distroml.runtime.script.inside.state.edits import settings
 from distroml.runtime.script.inside.state.edits.settings import Path
 from distroml.runtime.training.state.values.variables.kinds import info_of
+from distroml.runtime.training.torch_compat import SCHEDULER_MILESTONES, SCHEDULER_PARTS
 
 MAX_PREVIEW_STEPS: Final = 100_000
-_PARTS: Final = "_schedulers"
 _POSITION: Final = "last_epoch"
 
 noted: dict[Path, Any] = {}
@@ -122,7 +122,7 @@ def _is_scheduled(key: str, made: dict[str, Any], now: dict[str, Any]) -> bool:
 
 def _parts(scheduler: Any) -> Iterator[Any]:
     yield scheduler
-    for part in vars(scheduler).get(_PARTS, ()):
+    for part in vars(scheduler).get(SCHEDULER_PARTS, ()):
         yield from _parts(part)
 
 
@@ -136,6 +136,6 @@ def _settings_of(scheduler: Any) -> dict[Any, Any]:
     own = {
         key: sorted(value.elements()) if hasattr(value, "elements") else value
         for key, value in attributes.items()
-        if key == "_milestones" or not (key.startswith("_") or key == _POSITION)
+        if key == SCHEDULER_MILESTONES or not (key.startswith("_") or key == _POSITION)
     }
-    return own | dict(enumerate(map(_settings_of, attributes.get(_PARTS, ()))))
+    return own | dict(enumerate(map(_settings_of, attributes.get(SCHEDULER_PARTS, ()))))
