@@ -29,7 +29,8 @@ from distroml.launcher.ranks.suspension import Suspension
 from distroml.launcher.signals import Signalled
 from distroml.launcher.story.recorder import Recorder
 from distroml.launcher.story.teller import Teller
-from distroml.runtime.script.inside.injected.line import LEAVING, SILENCE
+from distroml.runtime.script.inside.fronts.loops.stored.reading import text_in
+from distroml.runtime.script.inside.injected.line import LEAVING, MARKS, SILENCE
 from distroml.spec.frameworks.torchrun import Line
 
 if TYPE_CHECKING:
@@ -146,6 +147,8 @@ class Run:
         node = self._node
         node.await_api()
         document = options.job_document(self._line, self._host.ranks)
+        if marks := text_in(Path.cwd()):
+            document["env"] = {MARKS: marks}
         try:
             job_id = self._cluster.submit(self._client, document)
         except Unavailable:

@@ -46,12 +46,13 @@ def drill(
     time_limit: str = "15m",
     logs: Path | None = None,
     apply: Switch = False,
+    mark: Switch = False,
     ctx: Ctx,
 ) -> int:
     """Run a distroml-run command on a copy of its folder, with and without a kill, and compare. Needs no cluster.
 
-    For a script whose own loop is not protected, it also prints the patch that adds distroml.epochs and
-    distroml.batches, and proves it on a copy.
+    If the script's loops are not protected, it finds them in your code or in an installed package, and tests a run
+    in which they are marked.
 
     Args:
         script: the distroml-run or torchrun command, or that of each rank, as one argument; the same as writing it after --.
@@ -70,12 +71,19 @@ def drill(
         no_code: run in an empty directory.
         time_limit: timeout for each run.
         logs: directory in which to keep the logs of the runs and nodes, and the patch.
-        apply: write the patch into your files, if it has held and they have not changed.
+        apply: write the marks into your source files as a patch, if they have held; those of a package are stored.
+        mark: store the marks in distroml-marks.toml, if they have held; distroml-run and submit then use them.
     """
     if script is None:
         raise InvalidRequest("Specify what to drill: 'distroml drill -- python train.py'.")
     if ctx.url:
         raise InvalidRequest("A drill starts its own nodes on this machine; leave --url out.")
+    if mark and (apply or no_code):
+        raise InvalidRequest(
+            "--mark stores the marks, and --apply writes them into your source; choose one."
+            if apply
+            else "--mark stores the marks in the project's folder; leave --no-code out."
+        )
     if sys.platform != "linux" or not all(map(find_spec, FOR_TRAINING)):
         raise ConfigError(
             "A drill trains here, so it needs Linux and the full package: pip install . in DistroML's repository."
@@ -98,6 +106,7 @@ def drill(
         "request_timeout_s": ctx.timeout_s,
         "logs": logs and _log_directory(logs),
         "apply": apply,
+        "mark": mark,
         "json": ctx.json,
     }
     folder = scratch.make()

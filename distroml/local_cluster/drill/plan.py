@@ -62,6 +62,7 @@ class Request(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     gpus: bool | None = None
     seed: int | None = None
     apply: bool = False
+    mark: bool = False
     logs: str | None = None
     json: bool = False
 

@@ -22,10 +22,12 @@ class Record(Struct, frozen=True, kw_only=True):
     | ``outside`` | the script was stopped before it changed the file ``text``, outside of the drill's copy |
     | ``restored``, ``dropped`` | a memory snapshot was loaded, or was given up for the reason ``text`` |
     | ``differs`` | the check of a resume has found the difference ``text`` |
+    | ``changed`` | the file or module ``text`` no longer has the code of its stored marks |
     """
 
     kind: Literal[
-        "step", "kill", "end", "exit", "evaluation", "save", "pass", "outside", "restored", "dropped", "differs"
+        "step", "kill", "end", "exit", "evaluation", "save", "pass", "outside", "restored", "dropped", "differs",
+        "changed",
     ]  # fmt: skip
     step: int
     """The step number, counted from 1 in each run even if the program starts from a checkpoint."""

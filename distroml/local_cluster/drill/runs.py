@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from distroml.client.code.package import Package
 from distroml.client.submission import Submission
 from distroml.common.decoders import convert, decode_json
 from distroml.common.host.process_tree import state_of
@@ -56,12 +57,18 @@ class Runner:
         """The file with the stacks of the run that observes them."""
         return self.folder / "stacks.jsonl"
 
+    def having(self, files: Mapping[str, bytes]) -> Runner:
+        """Return a runner for the code with these files."""
+        package = self.submission.package or Package()
+        new = {path: data for path, data in files.items() if not package.has(path)}
+        package = package.adding(new).replacing(files)
+        return replace(self, submission=replace(self.submission, package=package))
+
     def patched(self, files: Mapping[str, bytes]) -> Runner:
-        """Return a runner for the code with these contents, which takes a snapshot after every step."""
-        assert self.submission.package is not None
+        """Return a runner for the code with these files, which takes a snapshot after every step."""
         document = dict(self.submission.document)
         document["env"] = document.get("env", {}) | {"DISTROML_SNAPSHOT_EVERY": "1"}
-        submission = Submission(document, self.submission.package.replacing(files))
+        submission = Submission(document, self.having(files).submission.package)
         return replace(self, submission=submission, is_patched=True)
 
     async def run(

@@ -5,6 +5,7 @@ from __future__ import annotations
 from distroml.common.text.losses import cost_text, plan_text
 from distroml.local_cluster.drill.records import Kill
 from distroml.local_cluster.drill.verdicts import Patch, Recovery, Report, Trial, Tried, Verdict
+from distroml.runtime.script.inside.fronts.loops.stored.file import NAME
 
 _INTERVAL = (
     "The copy took a snapshot after every step. A real run takes them only as often as is cheap, and says how often; "
@@ -50,8 +51,9 @@ def lines_of(report: Report) -> list[str]:
         ("Also killed", _trial(trial)) for trial in report.tried.trials if trial.kill != report.kill
     ]
     rows += [*_tried(report.tried), *(("Note", note) for note in report.notes)]
-    patch = _rows(report.patch) if report.patch else []
-    scope = " That is without the patch." if is_patched else ""
+    patch = _rows(report.patch, is_told=report.has_marks) if report.patch else []
+    kind = "marks" if report.patch and report.patch.marks else "patch"
+    scope = f" That is without the {kind}." if is_patched and not report.has_marks else ""
     if report.verdict is Verdict.RECOVERED:
         scope = f" That holds for what was tried.{scope}"
     return [
@@ -72,33 +74,43 @@ def _table(rows: list[tuple[str, str]]) -> list[str]:
     return [*(f"{name:12}{value}" for name, value in rows if value), ""] if rows else []
 
 
-def _rows(patch: Patch) -> list[tuple[str, str]]:
-    if not patch.diff:
+def _rows(patch: Patch, *, is_told: bool) -> list[tuple[str, str]]:
+    """Return the rows on the marks. Their kills are left out if the verdict ``is_told`` of them."""
+    if not patch.lines:
         return [("No patch", patch.reason)]
-    rows = [("Patch", f"{', '.join(patch.lines)}, in {patch.directory}")]
+    rows = [
+        ("Marks", f"{mark.statement}: {mark.mark}, in {mark.function} of {mark.source}")
+        for mark in patch.marks
+    ]
+    rows = rows or [("Patch", f"{', '.join(patch.lines)}, in {patch.directory}")]
     if patch.proved:
-        rows.append(
+        rows += [
             (
                 "Proved",
-                "a patched copy resumed from memory, with the weights of the unchanged script",
+                "a marked copy resumed from memory, with the weights of the unchanged script",
             )
-        )
+        ]
     else:
         rows.append(("Not proved", patch.reason))
-    if patch.tried:
+    if patch.tried and not is_told:
         rows += [*(("Killed", _trial(trial)) for trial in patch.tried.trials), *_tried(patch.tried)]
-    if not patch.held:
-        rows.append(("", "The drill does not recommend this patch."))
-    elif patch.applied:
-        rows += [("", _INTERVAL), ("Applied", "your files now have the patch")]
-    elif patch.why_not_applied:
-        rows += [("", _INTERVAL), ("Not applied", patch.why_not_applied)]
-    else:
-        rows += [
-            ("", _INTERVAL),
-            ("To apply", "drill with --apply, or give the diff above to 'patch -p1'"),
-        ]
+    rows += (
+        [("", _INTERVAL), _outcome(patch)]
+        if patch.held
+        else [("", "The drill does not recommend these marks.")]
+    )
     return [*rows, *(("Note", note) for note in patch.notes)]
+
+
+def _outcome(patch: Patch) -> tuple[str, str]:
+    if patch.why_not_applied:
+        return "Not stored" if patch.marks else "Not applied", patch.why_not_applied
+    if patch.applied and patch.marks:
+        return "Stored", f"{patch.directory}/{NAME}; a run from that folder now has these marks"
+    if patch.applied:
+        return "Applied", "your files now have the patch"
+    patching = ", or with --apply to patch your files, or give the diff above to 'patch -p1'"
+    return "To use them", f"drill with --mark{patching * bool(patch.diff)}"
 
 
 def _trial(trial: Trial) -> str:

@@ -1,6 +1,9 @@
-"""The order of a drill's runs: one without failures, one for each kill, and the same kills on a patched copy."""
+"""The order of a drill's runs: one without failures, one for each kill, and the same kills on a marked copy."""
 
 from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
 
 from msgspec.structs import replace
 
@@ -8,17 +11,22 @@ from distroml.cli import terminal
 from distroml.client.code.package import Package
 from distroml.local_cluster.drill import landmarks, text, verdicts
 from distroml.local_cluster.drill.landmarks import Landmarks
-from distroml.local_cluster.drill.patch import files, proof, proposal
+from distroml.local_cluster.drill.patch import files, proof, proposal, storing
 from distroml.local_cluster.drill.patch.proposal import Proposal
 from distroml.local_cluster.drill.patch.sources import NoPatch
 from distroml.local_cluster.drill.records import Kill, Run
 from distroml.local_cluster.drill.runs import Runner
 from distroml.local_cluster.drill.verdicts import Patch, Report, Verdict
+from distroml.runtime.script.inside.fronts.loops.stored.file import NAME
+from distroml.runtime.script.inside.fronts.loops.stored.reading import text_in
 
 
 async def compare(runner: Runner) -> tuple[Report, bytes]:
     """Run the drill, and return its report and the diff of its patch."""
     request, package = runner.request, runner.submission.package or Package()
+    old_marks = text_in(package.root) if runner.submission.package else ""
+    if old_marks:  # distroml-run would use the file even if it is ignored
+        runner = runner.having({NAME: old_marks.encode()})
     calm, seen, notes = await _run_calm(runner, package)
     found = _propose(runner, package)  # at once, since the user may go on editing
     steps = landmarks.kill_steps(calm, seen, request.kill_step)
@@ -26,26 +34,83 @@ async def compare(runner: Runner) -> tuple[Report, bytes]:
         return verdicts.judge(calm), b""
     kills = [Kill(rank=request.kill_rank, step=step) for step in steps]
     # The cluster cannot spare a second node.
-    report = await _try_kills(
-        runner, calm, seen, [replace(kills[0], node=request.lose_node), *kills[1:]]
-    )
-    report.notes.extend(notes)
+    first_kills = [replace(kills[0], node=request.lose_node), *kills[1:]]
+    trial = None if isinstance(found, NoPatch) else _Trial(runner, found, calm, seen, old_marks)
+    patch = None
+    if trial and request.mark and not request.lose_node and proof.is_unprotected(calm):
+        # The user is going to run with the marks, so the verdict is about them, if they hold.
+        patch, runs = await trial.prove(kills)
+        if patch.held:
+            return _with(_verdict_on_marks(calm, seen, runs), notes, trial.keep(patch)), b""
+    report = await _try_kills(runner, calm, seen, first_kills)
     if not proof.is_unprotected(calm, report):
-        return report, b""
-    if isinstance(found, NoPatch):
-        return replace(report, patch=Patch(reason=str(found))), b""
-    if reason := proof.why_not_tried(found, report):
-        patch = proof.unproved(found, package.root, reason)
-    else:
-        runs = await _try_patch(runner, found, calm, kills)
-        patch = proof.judge(found, package.root, calm, runs, seen)
-    if patch.held and request.apply:
-        patch.why_not_applied = files.apply(package.root, found.changes)
-        patch.applied, patch.reason = (
-            not patch.why_not_applied,
-            patch.reason or patch.why_not_applied,
+        return _with(report, notes, None), b""
+    if trial is None:
+        return _with(report, notes, Patch(reason=str(found))), b""
+    if reason := proof.why_not_tried(report):
+        patch = proof.unproved(trial.found, package.root, reason)
+    elif patch is None:
+        patch = trial.keep((await trial.prove(kills))[0])
+    return _with(report, notes, patch), proof.diff_of(trial.found)
+
+
+@dataclass(frozen=True)
+class _Trial:
+    """The test of the marks that were found for an undisturbed run."""
+
+    runner: Runner
+    found: Proposal
+    calm: Run
+    seen: Landmarks
+    old_marks: str
+    """The text of the project's stored marks when the drill began."""
+
+    @property
+    def _root(self) -> Path:
+        return (self.runner.submission.package or Package()).root
+
+    @property
+    def _new_marks(self) -> str:
+        changed = {record.text for record in self.calm.records if record.kind == "changed"}
+        return storing.merged(self.old_marks, self.found.stored, changed)
+
+    async def prove(self, kills: list[Kill]) -> tuple[Patch, list[Run]]:
+        """Try the kills on a marked copy, for as long as the marks hold."""
+        found, calm = self.found, self.calm
+        places = " and ".join(mark.place for mark in found.marks)
+        contents = {file: change.new for file, change in found.changes.items()}
+        copy = self.runner.patched(contents or {NAME: self._new_marks.encode()})
+        runs: list[Run] = []
+        for name, kill in zip(("patched", "patched_again"), kills, strict=False):
+            terminal.note(f"Running a copy with marks at {places}, and killing {text.victim(kill)}")
+            runs.append(await _repeat(copy, name, calm, kill, is_first=not runs))
+            if proof.failure(calm, runs[-1]):
+                break
+        return proof.judge(found, self._root, calm, runs, self.seen), runs
+
+    def keep(self, patch: Patch) -> Patch:
+        """Write marks that have held into the project, if the user has asked for that."""
+        request = self.runner.request
+        if not (patch.held and (request.apply or request.mark) and self.runner.submission.package):
+            return patch
+        if self.found.stored:
+            problem = storing.store(self._root, self.old_marks, self._new_marks)
+        else:
+            problem = files.apply(self._root, self.found.changes)
+        return replace(
+            patch, applied=not problem, why_not_applied=problem, reason=patch.reason or problem
         )
-    return replace(report, patch=patch), proof.diff_of(found, package.root)
+
+
+def _with(report: Report, notes: list[str], patch: Patch | None) -> Report:
+    return replace(report, notes=[*report.notes, *notes], patch=patch)
+
+
+def _verdict_on_marks(calm: Run, seen: Landmarks, runs: list[Run]) -> Report:
+    report, *later = (verdicts.judge(calm, run) for run in runs)
+    for second in later:
+        report = verdicts.with_second_kill(report, second, seen)
+    return replace(report, tried=verdicts.tried(seen, calm, runs), has_marks=True)
 
 
 async def _run_calm(runner: Runner, package: Package) -> tuple[Run, Landmarks, list[str]]:
@@ -79,7 +144,7 @@ async def _run_calm(runner: Runner, package: Package) -> tuple[Run, Landmarks, l
 
 def _propose(runner: Runner, package: Package) -> Proposal | NoPatch:
     try:
-        return proposal.propose(*files.observed(runner.stacks, package))
+        return proposal.propose(*files.observed(runner.stacks, package), stores=runner.request.mark)
     except NoPatch as error:
         return error
     except Exception as error:  # the rest of the drill does not depend on it
@@ -105,19 +170,6 @@ async def _try_kills(runner: Runner, calm: Run, seen: Landmarks, kills: list[Kil
             break
     assert report is not None
     return replace(report, tried=verdicts.tried(seen, calm, runs))
-
-
-async def _try_patch(runner: Runner, found: Proposal, calm: Run, kills: list[Kill]) -> list[Run]:
-    """Try the kills on a patched copy, for as long as the patch holds."""
-    places = " and ".join(mark.place for mark in found.marks)
-    copy = runner.patched({file: change.new for file, change in found.changes.items()})
-    runs: list[Run] = []
-    for name, kill in zip(("patched", "patched_again"), kills, strict=False):
-        terminal.note(f"Running a copy with a patch at {places}, and killing {text.victim(kill)}")
-        runs.append(await _repeat(copy, name, calm, kill, is_first=not runs))
-        if proof.failure(calm, runs[-1]):
-            break
-    return runs
 
 
 async def _repeat(

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from distroml.local_cluster.drill.landmarks import Landmarks
 from distroml.local_cluster.drill.records import Kill, Protection, Record, Run, Start
+from distroml.runtime.script.inside.fronts.loops.stored.file import StoredMark
 
 FEWEST_STEPS: Final = 3
 """Minimum number of steps in a drill: one before the kill, the interrupted one, and one after it."""
@@ -78,19 +79,22 @@ class Tried(Struct, frozen=True, kw_only=True):
 
 
 class Patch(Struct, kw_only=True):
-    """The lines that would protect a script's own loop, and what became of them."""
+    """The marks that would protect a script's loops, as a patch or as stored marks, and what became of them."""
 
     diff: str = ""
-    """A unified diff, or an empty string if no patch was found."""
+    """A unified diff, or an empty string if no patch was found or the marks are to be stored."""
     directory: str = ""
-    """The folder in which the diff applies."""
+    """The folder in which the diff applies, or that the marks are stored in."""
     lines: list[str] = []
     """The place and the function of each change, as in ``train.py:12 distroml.epochs``."""
+    marks: list[StoredMark] = []
+    """The marks for the project's file, unless they are a patch."""
     held: bool = False
-    """Whether the patch has passed its kills, and marks every loop that may go round. ``--apply`` needs that."""
+    """Whether the patch has passed its kills, and marks every loop that may go round. ``--apply`` and ``--mark`` need that."""
     proved: bool = False
     """Whether it has held beyond the first round of each loop that has another."""
     applied: bool = False
+    """Whether the project now has the patch or the stored marks."""
     reason: str = ""
     """Why the patch was not found, not proved, or not applied although that was asked for."""
     why_not_applied: str = ""
@@ -123,6 +127,8 @@ class Report(Struct, frozen=True, kw_only=True):
     command: str = ""
     """The command that the verdict is about."""
     tried: Tried = Tried()
+    has_marks: bool = False
+    """Whether the verdict is about the program with the marks of ``patch``, as it is after ``--mark``."""
 
 
 def needs_second_calm_run(calm: Run, killed: Run) -> bool:
@@ -234,8 +240,7 @@ def _verdict(
     if recovery.kind == "started_over":
         return Verdict.STARTED_OVER, (
             "The kill cost all steps. If the program saves later, choose --steps and --kill-step past its first save. If it "
-            "resumes only when told to, give --on-restart. A loop of your own needs no save to resume if you wrap it in "
-            "distroml.epochs and distroml.batches."
+            "resumes only when told to, give --on-restart. A marked loop needs no save to resume."
         )
     return Verdict.RECOVERED, "The job recovered, and has the same weights as without failures."
 

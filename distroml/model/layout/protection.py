@@ -291,7 +291,10 @@ def _why_it_restarts(
 def _best_change(generation: Generation, scripts: list[ScriptFact]) -> str:
     """Return the change that protects a script best, if it restarts from its own saves so far."""
     if not any(script.has_framework for script in scripts):
-        return "to lose fewer steps, wrap its loops in distroml.epochs and distroml.batches"
+        library = next((script.library for script in scripts if script.library), "")
+        loops = f"the loops of the package {library}" if library else "its loops"
+        command = "this command" if scripts[0].is_launched else "its command"
+        return f"to lose fewer steps, have a drill mark {loops}: run {command} once after 'distroml drill --mark --'"
     if len(generation.members) > 1:
         return "to lose no step, add --in-place"
     if scripts[0].is_launched:

@@ -130,6 +130,8 @@ class ScriptFact(Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True
     has_state_dir: bool = False
     has_framework: bool = False
     """Whether a framework that can recover in place makes the script's steps."""
+    library: str = ""
+    """The installed package whose loop makes the script's steps, if one does."""
     has_loop: bool = False
     """Whether the script's own loop takes snapshots, or is meant to."""
     other_save: StoredSave | None = None

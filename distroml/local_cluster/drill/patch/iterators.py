@@ -5,6 +5,8 @@ from __future__ import annotations
 import ast
 from collections.abc import Iterator, Mapping
 
+from msgspec.structs import replace
+
 from distroml.local_cluster.drill.patch.loops import Nest
 from distroml.local_cluster.drill.patch.sources import Mark, Source, nodes_in
 from distroml.local_cluster.drill.patch.stacks import Frame
@@ -14,14 +16,25 @@ Holder = tuple[Frame, str]
 """A frame, and the name by which it knows an object."""
 
 
-def advanced(nest: Nest, sources: Mapping[str, Source]) -> list[Mark]:
-    """Return the assignments to wrap for the iterators that the steps read. Those of every step come first."""
+def advanced(nest: Nest, sources: Mapping[str, Source], *, with_passes: bool) -> list[Mark]:
+    """Return the assignments to wrap for the iterators that the steps read. Those of every step come first.
+
+    Args:
+        with_passes: include the iterators of loaders. Only stored marks have these tracked from the script's start.
+    """
     loop = nest.steps
     frames = [frame for frame in nest.stacks[0].frames if frame.file in sources]
     holders: dict[int | str, list[Holder]] = {}
     for frame in frames:
         for name, identity in frame.iterators.items():
+            is_pass, file = name in frame.passes, frame.owners.get(name, ("", ""))[0]
+            if (is_pass and not with_passes) or (
+                frame.is_library and not (frame.loops or "." in name)
+            ):
+                continue
             holders.setdefault(identity, []).append((frame, name))
+            if not is_pass and file in sources and file != frame.file:  # behind a method
+                holders[identity].append((replace(frame, file=file), name))
     own = loop.frames[0]
     iterated = {own.iterators.get(dotted(node)) for part in loop.header for node in ast.walk(part)}
     passed = {own.iterators.get(name) for name in _arguments(loop.node)}
@@ -65,9 +78,12 @@ def _advanced_by(node: ast.AST) -> str:
 
 
 def _is_read(holder: Holder, sources: Mapping[str, Source]) -> bool:
-    """Return whether the holder's file calls ``next`` on it, perhaps in a function that the loop calls."""
+    """Return whether the holder's file calls ``next`` on it or returns it, perhaps in a function that the loop calls."""
     frame, name = holder
-    return any(_is_same(_advanced_by(node), name) for node in ast.walk(sources[frame.file].tree))
+    nodes = list(ast.walk(sources[frame.file].tree))
+    returned = (dotted(node.value) for node in nodes if isinstance(node, ast.Return) and node.value)
+    names = (*map(_advanced_by, nodes), *(returned if "." in name else ()))
+    return any(_is_same(other, name) for other in names)
 
 
 def _is_same(name: str, other: str) -> bool:

@@ -49,6 +49,9 @@ class Loop:
     def has_one_round(self) -> bool:
         return _length(self) == 1
 
+    def is_within(self, other: Loop) -> bool:
+        return (self.depth, self.node.lineno) > (other.depth, other.node.lineno)
+
     def mark(self, function: Function) -> Mark:
         return Mark(self.frames[0].file, self.node, function)
 
@@ -59,7 +62,8 @@ class Loop:
 class Nest(NamedTuple):
     """The loops to mark."""
 
-    epochs: Loop | None
+    epochs: list[Loop]
+    """The loops around the steps, outermost first."""
     steps: Loop
     stacks: list[Stack]
     """The stacks at the updates in these loops."""
@@ -71,27 +75,24 @@ def choose(stacks: Sequence[Stack], sources: Mapping[str, Source]) -> Nest:
     """Choose the loops to mark.
 
     Raises:
-        NoPatch: no loop leads from step to step, a framework has it, or there are three levels.
+        NoPatch: no loop leads from step to step, or a framework has it.
     """
     updates, loops, real = _observed(stacks, sources)
     if not real:
         raise NoPatch("No 'for' or 'while' statement was seen to lead from one step to the next.")
     *outer, steps = real
-    if (package := steps.frames[0].package) in FRAMEWORKS and steps.frames[0].is_library:
+    if _is_of_framework(steps):
+        package = steps.frames[0].package
         raise NoPatch(f"The loop over steps belongs to {package}, and not to the script.")
-    if len(outer) > 1:
-        raise NoPatch(
-            f"The steps are in {len(real)} nested loops, which takes more than two lines. Wrap the loops at "
-            f"{' and '.join(loop.place for loop in outer)} in distroml.epochs and that at {steps.place} in "
-            "distroml.batches, and drill again."
-        )
     # A drill may be over before the first epoch is.
     others = [loop for loop in loops[: loops.index(steps)] if _may_go_round(loop, steps)]
-    likely = [loop for loop in others if _names_epochs(loop)] or [
-        loop for loop in others if not loop.makes_optimizer and not _is_over_words(loop)
+    likely = [
+        loop
+        for loop in others
+        if _names_epochs(loop) or not (loop.makes_optimizer or _is_over_words(loop))
     ]
-    epochs = next(reversed(outer or likely), None)
-    unmarked = [loop for loop in others if loop is not epochs and not loop.has_one_round]
+    epochs = [loop for loop in loops if loop in outer or loop in likely]
+    unmarked = [loop for loop in others if loop not in epochs and not loop.has_one_round]
     return Nest(epochs, steps, updates, unmarked)
 
 
@@ -228,8 +229,12 @@ def _may_hide_round(loop: Loop, update: int) -> bool:
     return not any(type(value) is int for value in loop.values(update)) and not _is_over_words(loop)
 
 
+def _is_of_framework(loop: Loop) -> bool:
+    return loop.frames[0].package in FRAMEWORKS and loop.frames[0].is_library
+
+
 def _may_go_round(loop: Loop, steps: Loop) -> bool:
-    if loop.frames[0].is_library and not steps.frames[0].is_library:
+    if _is_of_framework(loop) or (loop.frames[0].is_library and not steps.frames[0].is_library):
         return False
     return _length(loop) != 1 or _names_epochs(loop)
 

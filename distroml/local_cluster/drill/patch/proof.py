@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import os
 import re
 from pathlib import Path
 from typing import Final
 
 from distroml.local_cluster.drill import verdicts
 from distroml.local_cluster.drill.landmarks import Landmarks
+from distroml.local_cluster.drill.patch.loops import Loop
 from distroml.local_cluster.drill.patch.proposal import Proposal
 from distroml.local_cluster.drill.patch.sources import diff
 from distroml.local_cluster.drill.records import Run
@@ -19,21 +19,16 @@ _ERROR: Final = re.compile(r"\b\w*(?:Error|Exception): .*")
 """The last line of a traceback of the script, which is only quoted."""
 
 
-def is_unprotected(calm: Run, report: Report) -> bool:
+def is_unprotected(calm: Run, report: Report | None = None) -> bool:
     """Return whether the program has trained, and neither recovers in place nor resumes from memory."""
-    if report.recovery and report.recovery.kind in ("in_place", "from_memory"):
+    if report and report.recovery and report.recovery.kind in ("in_place", "from_memory"):
         return False
     steps = [record for record in calm.records if record.kind == "step"]
     return calm.steps > 1 and not calm.problem and steps[-1].loop_step is None
 
 
-def why_not_tried(proposal: Proposal, report: Report) -> str:
-    """Return why a run cannot prove ``proposal``, or an empty string."""
-    if outside := next(filter(os.path.isabs, proposal.changes), None):
-        return (
-            f"{outside} is outside of the folder that the drill copies. To prove the patch, drill in a folder that "
-            "has the source of that package."
-        )
+def why_not_tried(report: Report) -> str:
+    """Return why no run can prove marks for the program of ``report``, or an empty string."""
     if report.verdict is Verdict.NOT_REPEATABLE:
         return "The program does not repeat its own weights, so no run can prove a patch."
     if report.verdict is Verdict.INCONCLUSIVE:
@@ -42,12 +37,12 @@ def why_not_tried(proposal: Proposal, report: Report) -> str:
 
 
 def unproved(proposal: Proposal, root: Path, reason: str) -> Patch:
-    """Return the report on a patch to the code in ``root`` that is not proved."""
-    directory = folder_of(proposal, root)
+    """Return the report on marks for the code in ``root`` that are not proved."""
     return Patch(
-        diff=diff_of(proposal, root).decode(errors="replace"),
-        directory=str(directory),
+        diff=diff_of(proposal).decode(errors="replace"),
+        directory=str(root),
         lines=[f"{mark.place} distroml.{mark.function}" for mark in proposal.marks],
+        marks=list(proposal.stored),
         reason=reason,
         notes=proposal.notes,
     )
@@ -66,77 +61,69 @@ def judge(
     patch.reason = patch.reason or _untried_round(proposal, landmarks, patch.tried)
     patch.proved = not patch.reason
     if warning := _warning(runs[0]):
-        patch.notes = [f"The patched run announced: {warning}.", *patch.notes]
+        patch.notes = [f"The marked run announced: {warning}.", *patch.notes]
     return patch
 
 
 def _left_unmarked(proposal: Proposal, landmarks: Landmarks) -> str:
     """Return why a patch may protect only the first round of a loop that it leaves as it is, or an empty string."""
     for loop in proposal.unmarked:
-        # Only a loop with a variable shows that it has had no second round.
-        if not (landmarks.is_whole and loop.targets and loop.place not in landmarks.rounds):
+        if not _trains_once(loop, proposal, landmarks):
             return f"It protects only the first round of the loop at {loop.place}."
     return ""
 
 
 def _untried_round(proposal: Proposal, landmarks: Landmarks, tried: verdicts.Tried) -> str:
-    """Return why the kills say nothing about a later round of the marked outer loop, or an empty string."""
-    loop = proposal.epochs
-    if loop is None or loop.has_one_round:
-        return ""
-    steps = landmarks.rounds.get(loop.place, [] if loop.targets else landmarks.first_steps)
-    if steps and any(trial.kill.step >= steps[0] for trial in tried.trials):
-        return ""
-    if landmarks.is_whole and loop.targets and not steps:
-        return ""
-    return (
-        f"It has held in the first round of the loop at {loop.place}, and no later one was tried. Raise --steps, or "
-        "give the script less data."
+    """Return why the kills say nothing about a later round of a marked outer loop, or an empty string."""
+    for loop in proposal.epochs:
+        steps = landmarks.rounds.get(loop.place, [] if loop.targets else landmarks.first_steps)
+        is_tried = steps and any(trial.kill.step >= steps[0] for trial in tried.trials)
+        if not (is_tried or loop.has_one_round or _trains_once(loop, proposal, landmarks)):
+            return (
+                f"It has held in the first round of the loop at {loop.place}, and no later one was tried. Raise "
+                "--steps, or give the script less data."
+            )
+    return ""
+
+
+def _trains_once(loop: Loop, proposal: Proposal, landmarks: Landmarks) -> bool:
+    """Return whether a loop was seen to its end, and trained in only one round. Only a loop with a variable shows that."""
+    has_ended = landmarks.is_whole or any(
+        loop.is_within(outer) and outer.place in landmarks.rounds for outer in proposal.epochs
     )
+    return has_ended and bool(loop.targets) and loop.place not in landmarks.rounds
 
 
-def folder_of(proposal: Proposal, root: Path) -> Path:
-    """Return the folder in which the diff applies."""
-    files = [root / file for file in proposal.changes]
-    if all(file.is_relative_to(root) for file in files):
-        return root
-    return Path(os.path.commonpath([file.parent for file in files]))
-
-
-def diff_of(proposal: Proposal, root: Path) -> bytes:
+def diff_of(proposal: Proposal) -> bytes:
     """Return the patch as a unified diff, in the encodings of its files."""
-    folder = folder_of(proposal, root)
-    return b"".join(
-        diff((root / file).relative_to(folder).as_posix(), *change)
-        for file, change in sorted(proposal.changes.items())
-    )
+    return b"".join(diff(file, *change) for file, change in sorted(proposal.changes.items()))
 
 
 def failure(calm: Run, patched: Run) -> str:
-    """Return why a killed run of the patched program speaks against the patch, or an empty string."""
+    """Return why a killed run of the marked program speaks against the patch, or an empty string."""
     report = verdicts.judge(calm, patched)
     recovery, error = report.recovery, _last_error(patched)
     told = f" ({error})" if error and error.partition(" (")[0] not in patched.problem else ""
     if patched.problem:
         when = "After" if patched.killed_at_ns else "Before"
-        return f"{when} the kill, the patched program {patched.problem}{told}"
+        return f"{when} the kill, the marked program {patched.problem}{told}"
     if recovery is None or report.same_weights is None:
         return report.explanation
     if verdicts.explain_early_divergence(calm, patched):
-        return "Even before the kill, the patched program had other weights than the unchanged one."
+        return "Even before the kill, the marked program had other weights than the unchanged one."
     # A start that had loaded its snapshot may have failed, and the next one used the script's own save.
     if dropped := patched.told("dropped"):
-        return f"The patched program did not resume from memory: {dropped}{told}."
+        return f"The marked program did not resume from memory: {dropped}{told}."
     if recovery.kind != "from_memory":
         why = recovery.reason or "it gave no reason"
-        return f"The patched program did not resume from memory: {why}."
+        return f"The marked program did not resume from memory: {why}."
     if not report.same_weights:
         said = patched.told("differs")
         return (
-            f"The patched program resumed, but ended with other weights{f': {said}' * bool(said)}."
+            f"The marked program resumed, but ended with other weights{f': {said}' * bool(said)}."
         )
     if recovery.steps_lost > MAX_STEPS_LOST:
-        return f"The patched program repeated {recovery.steps_lost} steps."
+        return f"The marked program repeated {recovery.steps_lost} steps."
     return ""
 
 

@@ -114,8 +114,8 @@ class Source:
         unfit = (ast.NamedExpr, ast.Await, ast.Yield, ast.YieldFrom)
         if any(isinstance(node, unfit) for node in ast.walk(test)):
             raise NoPatch(
-                f"The condition of the loop at {place} cannot move into a lambda. Write it as 'while True' with a "
-                "'break', and drill again."
+                f"The condition of the loop at {place} cannot move into a lambda. Drill with --mark, which changes "
+                "no line."
             )
         is_truth = isinstance(test, ast.Compare) or (
             isinstance(test, ast.UnaryOp) and isinstance(test.op, ast.Not)

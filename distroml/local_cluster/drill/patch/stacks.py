@@ -10,6 +10,8 @@ class Frame(Struct, frozen=True, kw_only=True):
 
     file: str
     """The path, which is relative if the file is in the job's working directory."""
+    module: str
+    """The name by which it was imported, if it was."""
     line: int
     package: str
     is_library: bool
@@ -21,6 +23,10 @@ class Frame(Struct, frozen=True, kw_only=True):
     """The lengths of those that are plain containers."""
     iterators: dict[str, int | str]
     """The variables and attributes that hold iterators, with texts like those of ``values``."""
+    passes: tuple[str, ...]
+    """Those of them that hold the iterator of a ``DataLoader``."""
+    owners: dict[str, tuple[str, str]]
+    """The file and the module with the class of each object whose attribute is among them."""
 
 
 class Stack(Struct, frozen=True, kw_only=True):

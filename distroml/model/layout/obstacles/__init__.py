@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from distroml.model.layout.obstacles.entries import Entry, Obstacle, Obstructed, one_of
-from distroml.model.layout.obstacles.fronts import Unsupported
+from distroml.model.layout.obstacles.fronts import NotMarked, Unsupported
 from distroml.model.layout.obstacles.replay import GivenUp, NoReplay
 from distroml.model.layout.obstacles.snapshots import NoSnapshot, NotResumed
 from distroml.model.layout.obstacles.warm import NotWarm
@@ -23,6 +23,7 @@ __all__ = [
     "GivenUp",
     "NoReplay",
     "NoSnapshot",
+    "NotMarked",
     "NotResumed",
     "NotWarm",
     "Obstacle",
@@ -34,7 +35,7 @@ __all__ = [
     "one_of",
 ]
 
-GROUPS: Final = (Unsupported, NoReplay, GivenUp, NoSnapshot, NotResumed, NotWarm)
+GROUPS: Final = (NotMarked, Unsupported, NoReplay, GivenUp, NoSnapshot, NotResumed, NotWarm)
 
 
 def entries_of(group: type) -> list[Entry]:

@@ -1,6 +1,24 @@
-"""The obstacles that keep a framework from supplying a script's state and step boundaries."""
+"""The obstacles that keep a framework or a stored mark from supplying a script's state and step boundaries."""
 
 from distroml.model.layout.obstacles.entries import Entry
+
+
+class NotMarked:
+    """The stored marks do not apply.
+
+    The script runs as it is written, and a failure restarts all ranks from its own save.
+    """
+
+    UNREADABLE_FILE = Entry(
+        "the file cannot be read ({problem})", "write it again with 'distroml drill --mark'"
+    )
+    CHANGED_CODE = Entry(
+        "{code} of {source} has changed since the drill",
+        "mark the new code with 'distroml drill --mark'",
+    )
+    CHANGED_ELSEWHERE = Entry(
+        "the marked code is not the same on all hosts", "install the same release on each"
+    )
 
 
 class Unsupported:

@@ -190,9 +190,15 @@ class NotResumed:
         "item {number} of {loop}{missing}",
         when="A loop yields another item than in the lost process. The run names it, and goes on.",
     )
+    OTHER_NUMBER = Entry(
+        "{loop} has gone on with {item} instead of {expected}",
+        when="A loop over evenly spaced numbers repeats or skips one after a resume. The run names it, and goes on.",
+    )
     OTHER_FIRST_ITEM = Entry("its loop begins at {item} instead of {expected}")
     PAST_SAVED_ITEM = Entry("{loop} is past its saved item, and cannot go back")
     OTHER_NUMBERS = Entry("{loop} no longer yields the saved numbers")
     SHARED_ITERATOR = Entry(
-        "a loop goes on with a loader's iterator that an earlier loop has begun"
+        "a loop goes on with an earlier iterator of a loader that has begun another pass"
     )
+    MISSING_LOADER = Entry("a new process lacks the loader that '{variable}' reads")
+    MISSING_ITERATOR = Entry("a new process cannot make the iterator of line {line} ({error})")

@@ -121,6 +121,24 @@ def nearest_module() -> str:
     return "" if frame is None else str(frame.f_globals.get("__name__", ""))
 
 
+def library_with_loops() -> str:
+    """Return the installed package that has more of the running loops than the user's code, or an empty string."""
+    import dis
+
+    kinds = {*dis.hasjrel, *dis.hasjabs}
+    counts: dict[str, int] = {}
+    for frame in frames():
+        path, package = frame.f_code.co_filename, module_of(frame).partition(".")[0]
+        if package == "torch" or is_standard(path) or is_own_file(path):
+            continue
+        jumps = (one for one in dis.get_instructions(frame.f_code) if one.opcode in kinds)
+        loops = {jump.argval for jump in jumps if jump.argval <= frame.f_lasti < jump.offset}
+        owner = package if is_library(path) and package != "__main__" else ""
+        counts[owner] = counts.get(owner, 0) + len(loops)
+    most = max(counts, key=counts.__getitem__, default="")
+    return most if counts.get(most, 0) > counts.get("", 0) else ""
+
+
 def is_importing() -> bool:
     """Return whether the current call comes from importing a library, rather than from the user's code."""
     for path in files():

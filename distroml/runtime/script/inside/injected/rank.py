@@ -114,6 +114,10 @@ def install() -> None:
         else:
             gate.edited_code = sources.edited
             gate.on_release.append(sources.begin)
+    if os.environ.get(line.MARKS) and table.MARKS.is_on:
+        from .hooks import marks
+
+        marks.install(boundaries.working_directory(), imports)
     if gate is not None:
         import signal
 
@@ -164,6 +168,7 @@ class Rank:
         self._resume_option: ResumeOption | None = None
         self._checkpoint_calls: CheckpointCalls | None = None
         self._has_caught_up = self._is_saving = False
+        self._before_meeting: list[Callable[[], None]] | None = []
         self._unreported_steps: list[tuple[float, int | None, int]] = []
         """The first optimizer steps, unreported because the script's loop counts steps itself.
 
@@ -171,6 +176,8 @@ class Rank:
         """
         self._risks: dict[str, Told] = {}
         """The active obstacles by reporting source, oldest first."""
+        self.has_stored_marks = False
+        """Whether some imported code has been marked from the project's file."""
         self.own_count: Callable[[], int] | None = None
         self.tell_drill: Callable[[str, str], None] = lambda kind, text: None
         """Records the outcome of a rollback in a drill. ``local_cluster.drill.records`` has the kinds."""
@@ -455,9 +462,19 @@ class Rank:
         if self._gate is not None:
             self._gate.wait(before)
 
+    def before_meeting(self, function: Callable[[], None]) -> None:
+        """Call a function just before this rank first meets the others, or now if it has."""
+        if self._before_meeting is None:
+            function()
+        else:
+            self._before_meeting.append(function)
+
     def _meet(self, meet: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
         self._wait("calls init_process_group")
         self._line.tell("Meets")
+        functions, self._before_meeting = self._before_meeting, None
+        for function in functions or ():
+            function()
         collectives.switch_on()
         launchers.note_rank()
         if os.environ.get("JAX_NUM_PROCESSES", "1") != "1" and _is_started_by_script():
@@ -559,7 +576,8 @@ class Rank:
             self._wait("trains")
             if is_first:
                 now_ns = time.clock_gettime_ns(line.FILE_CLOCK)
-                self._line.tell("Trains", now_ns, _needs_resume_argument(), _has_framework())
+                shape = _needs_resume_argument(), _has_framework(), callers.library_with_loops()
+                self._line.tell("Trains", now_ns, *shape)
                 launchers.note_rank()
                 if self._recorder is not None and line.FROM_MEMORY in os.environ:
                     self._recorder.trains_in_setup()

@@ -18,6 +18,7 @@ from distroml.runtime.accelerators.locks import claim, lock_directory
 from distroml.runtime.control.messages import Join, WorkerPlan
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.control.worker_side.link import ControlLink
+from distroml.runtime.script.inside.fronts.loops.stored.reading import text_in
 from distroml.runtime.script.inside.injected import line
 from distroml.runtime.script.inside.injected.hooks import switches, table
 from distroml.runtime.script.inside.injected.in_place.originals import Originals
@@ -395,6 +396,11 @@ class ProcessManager:
             self._launchers_launch(self.launcher, join) if self.launcher else self._own_launch(join)
         )
         environment = launch.environment
+        # The hosts of distroml-run may have different folders, so the one that has submitted the job decides.
+        marks = self._plan.spec.env.get(line.MARKS) if self.launcher else text_in(self.folder.path)
+        environment.pop(line.MARKS, None)
+        if marks:
+            environment[line.MARKS] = str(marks)
         if (
             self.wants_standby
             and self._is_on(table.REHEARSAL.name)

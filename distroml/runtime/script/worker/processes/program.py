@@ -173,6 +173,7 @@ class Program:
         self.new_risks: deque[Obstacle] = deque(maxlen=MAX_KINDS)
         """The risks that nobody has taken out yet, including those that were withdrawn since."""
         self.needs_resume_argument = self.has_framework = False
+        self.library = ""
         self.elastic_loop: pipe.ElasticLoop | None = None
         self.snapshot_interval: int | None = None
         """The interval reported by ``InMemory``, or None unless the script restarts from memory."""
@@ -345,7 +346,7 @@ class Program:
                 self.new_risks += filter(None, [self.risk])
             elif isinstance(message, pipe.Trains):
                 self.needs_resume_argument = message.needs_resume_argument
-                self.has_framework = message.has_framework
+                self.has_framework, self.library = message.has_framework, message.library
             elif isinstance(message, pipe.ElasticLoop):
                 self.elastic_loop = message
             elif isinstance(message, pipe.Saved | pipe.Declared):

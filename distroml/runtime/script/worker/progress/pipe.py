@@ -134,6 +134,8 @@ class Trains(News, frozen=True):
     at_ns: int
     needs_resume_argument: bool
     has_framework: bool = False
+    library: str = ""
+    """The installed package that has its loops, if one does."""
 
 
 class SaveBegins(News, frozen=True):

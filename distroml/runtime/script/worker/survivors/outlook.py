@@ -59,6 +59,7 @@ class RecoveryEvidence:
             is_launched=is_launched,
             has_state_dir=is_launched and STATE_SOCKET in program.launch.environment,
             has_framework=program.has_framework,
+            library=program.library,
             has_loop=program.has_loop,
             other_save=other,
             plan=_plan(program, fact),

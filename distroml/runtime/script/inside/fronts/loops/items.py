@@ -34,23 +34,31 @@ class Items:
     """An iterator over a marked iterable, which the script has made at ``line`` of ``file``.
 
     It is no generator, because a script may catch a loader's error and go on reading.
+
+    Args:
+        holder: the marked iterable, which the script may hold in its place.
     """
 
     _is_finalizing = staticmethod(sys.is_finalizing)  # the module's globals may be gone by then
 
-    def __init__(self, iterable: Iterable[Any], options: Options, line: int, file: str) -> None:
+    def __init__(
+        self, iterable: Iterable[Any], options: Options, line: int, file: str, holder: object = None
+    ) -> None:
         updates = nest.updates.count if (nest := _nest()) else 0
-        self._loop = Loop(Cursor(iterable, line, file), options, updates, id(self))
-        _loops[next(_numbers)] = self._loop
+        self.loop = Loop(Cursor(iterable, line, file), options, updates, id(self))
+        self.loop.holder = weakref.ref(self if holder is None else holder)
+        _loops[next(_numbers)] = self.loop
+        if nest:
+            nest.note_made(self.loop)
 
     def __iter__(self) -> Items:
         self._leave()  # another ``for`` statement goes on where one has been left
         return self
 
     def __next__(self) -> Any:
-        if _nest() is None and not self._loop.is_plain and get_worker_info() is None:
-            _nests.append(Nest(_loops))
-        item = nest.advance(self._loop) if (nest := _nest()) else self._loop.cursor.fetch()
+        if _nest() is None and not self.loop.is_plain and get_worker_info() is None:
+            _nests.append(Nest(_loops, _marked))
+        item = nest.advance(self.loop) if (nest := _nest()) else self.loop.cursor.fetch()
         if item is END:
             self._leave()
             raise StopIteration
@@ -62,7 +70,12 @@ class Items:
 
     def _leave(self) -> None:
         if nest := _nest():
-            nest.leave(self._loop)
+            nest.leave(self.loop)
+
+
+def _marked(iterator: Iterable[Any], line: int) -> tuple[Items, Loop]:
+    items = Items(iterator, Options("batches"), line, "")
+    return items, items.loop
 
 
 def _nest() -> Nest | None:

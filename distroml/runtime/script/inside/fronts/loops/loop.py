@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 from distroml.model.layout.obstacles import NoSnapshot, Obstacle
 from distroml.runtime.script.inside.fronts.loops.data.cursor import Cursor, Place
+from distroml.runtime.script.inside.fronts.loops.data.recipes import Recipe
 from distroml.runtime.script.inside.fronts.loops.options import Options
 from distroml.runtime.script.inside.fronts.loops.sites import Site
 from distroml.runtime.script.inside.state.edits.lines import Lines
@@ -46,6 +47,8 @@ class Position(NamedTuple):
     """The loops, outermost first. The last one was between two items, and the others were at one."""
     iterators: list[Place]
     """The other marked iterables that had been started."""
+    recipes: tuple[tuple[int, Recipe], ...] = ()
+    """How to make those of them that were made within a step, each with its line."""
 
 
 class Arrival(NamedTuple):
@@ -63,6 +66,8 @@ class LoopProfile:
     obstacle: Obstacle | None = None
     """Why a restart could not resume there."""
     trains: bool = False
+    needs_top: bool | None = None
+    """Whether a snapshot between two of its rounds would lack what the top of a round makes, once the ranks know."""
     stepped: set[Path] = dataclasses.field(default_factory=set)
     """The variables that the loop's body changes. Wrappers may read them, such as the meters that they print."""
     observed_items: int = 0
@@ -79,6 +84,10 @@ class Loop:
     """The number of updates before the script made it."""
     iterator_id: int
     """The id of the iterator that the script holds."""
+    holder: Callable[[], object] = lambda: None
+    """A weak reference to the marked iterable, which the script may hold instead."""
+    recipe: Recipe | None = None
+    """How a restart can make it, if the script has made it within a step."""
     site: Site | None = None
     """Where the script last asked for an item."""
     outer: list[Loop] = dataclasses.field(default_factory=list)
@@ -92,12 +101,18 @@ class Loop:
     """Whether the lost process had begun its present item."""
     is_plain: bool = False
     """Whether it was tentative, and has turned out not to be marked."""
+    unchecked_items: int = 0
+    """How many more of its items are expected to continue its numbers, after a resume."""
     round_start: RoundStart | None = None
     start: Mark | None = None
     """The script's variables before its first item."""
     before_body: Mark | None = None
     arrivals: dict[Lines, Arrival] = dataclasses.field(default_factory=dict)
     """The sites inside it that the script has come to in the present round."""
+
+    def is_held_as(self, value: object) -> bool:
+        """Return whether ``value`` is what the script takes this loop's items from."""
+        return id(value) == self.iterator_id or self.holder() is value
 
     @property
     def rounds(self) -> list[tuple[object, ...]]:

@@ -5,17 +5,20 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterable, Iterator
 from types import FrameType
-from typing import Any, Generic, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
 from distroml.errors import DistroMLError
 from distroml.runtime.script.inside import log
 from distroml.runtime.script.inside.fronts.loops.options import Options
 
 T = TypeVar("T")
+_OWN: Final = frozenset(("_iterable", "_options", "_is_read", "_own"))
+_HEAP_TYPE: Final = 1 << 9
+"""The flag of a class that was made at run time, as those in Python's source are."""
 
 
 class Marked(Generic[T]):
-    """A marked iterable, with the items, the length and the attributes of the one that it wraps.
+    """A marked iterable, with the items, the length, the attributes and the class of the one that it wraps.
 
     It can be iterated as often as that one. ``next`` works on it too, as on one iterator over it.
     """
@@ -29,6 +32,14 @@ class Marked(Generic[T]):
             )
         self._iterable, self._options, self._is_read = iterable, options, False
         self._own = self._items(sys._getframe(2)) if log.rank().takes_snapshots else None
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:
+        """The class that ``isinstance`` sees, since trainers shard and reshuffle only what is a ``DataLoader``."""
+        kind = self._iterable.__class__
+        # Native code may take the check's word for the layout of the object in memory.
+        is_python = all(base.__flags__ & _HEAP_TYPE for base in kind.__mro__[:-1])
+        return kind if is_python else Marked
 
     def __iter__(self) -> Iterator[T]:
         if not log.rank().takes_snapshots:
@@ -59,9 +70,15 @@ class Marked(Generic[T]):
         return self._iterable[index]  # type: ignore[index]
 
     def __getattr__(self, name: str) -> Any:
-        if name.startswith("__") or name == "_iterable":
+        if name.startswith("__") or name in _OWN:
             raise AttributeError(name)
         return getattr(self._iterable, name)
+
+    def __setattr__(self, name: str, value: object) -> None:
+        if name in _OWN or not hasattr(self._iterable, "__dict__"):
+            object.__setattr__(self, name, value)
+        else:
+            setattr(self._iterable, name, value)
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _unmarked, (self._iterable,)
@@ -69,7 +86,7 @@ class Marked(Generic[T]):
     def _items(self, frame: FrameType) -> Iterator[T]:
         from distroml.runtime.script.inside.fronts.loops import items
 
-        return items.Items(self._iterable, self._options, frame.f_lineno, log.file_of(frame))
+        return items.Items(self._iterable, self._options, frame.f_lineno, log.file_of(frame), self)
 
 
 def _unmarked(iterable: T) -> T:

@@ -28,6 +28,7 @@ from distroml.runtime.script.inside import controller, log
 from distroml.runtime.script.inside.fronts.loops import sites
 from distroml.runtime.script.inside.fronts.loops.data import passes
 from distroml.runtime.script.inside.fronts.loops.data.cursor import END
+from distroml.runtime.script.inside.fronts.loops.data.recipes import recipe_of
 from distroml.runtime.script.inside.fronts.loops.loop import (
     Arrival,
     Loop,
@@ -40,6 +41,7 @@ from distroml.runtime.script.inside.fronts.loops.loop import (
 from distroml.runtime.script.inside.fronts.loops.options import Options
 from distroml.runtime.script.inside.fronts.loops.resuming import dry
 from distroml.runtime.script.inside.fronts.loops.resuming.fast_forward import FastForward
+from distroml.runtime.script.inside.fronts.loops.resuming.iterators import Iterators, Marker
 from distroml.runtime.script.inside.fronts.loops.rounds import signs_of
 from distroml.runtime.script.inside.fronts.loops.sites import Site
 from distroml.runtime.script.inside.fronts.loops.updates import Updates
@@ -58,10 +60,12 @@ from distroml.runtime.script.inside.state.edits import edit
 from distroml.runtime.script.inside.state.edits.lines import Lines
 from distroml.runtime.script.inside.state.inventory.objects import ScriptObjects
 from distroml.runtime.script.inside.state.loaders import tracking
-from distroml.runtime.script.inside.state.loaders.batches import Batches, NotRepeatable
+from distroml.runtime.script.inside.state.loaders.batches import NotRepeatable
 
 MAX_OBSERVED_ITEMS = 8
 """The most items of a loop for which the variables are compared before and after its body."""
+CHECKED_NUMBERS = 3
+"""The number of items after a resume for which a loop over numbers is expected to go on evenly."""
 MAX_IDLE_ITEMS = 256
 """The number of items without any update after which the script is told that it is not protected."""
 
@@ -71,13 +75,14 @@ class Nest:
 
     Args:
         loops: those that the script holds at any time, in the order in which it made them.
+        mark: makes another.
     """
 
     _objects: ScriptObjects
     _warm: WarmLoop
 
-    def __init__(self, loops: Mapping[int, Loop]) -> None:
-        self._loops, self.updates = loops, Updates()
+    def __init__(self, loops: Mapping[int, Loop], mark: Marker) -> None:
+        self._loops, self.updates, self._iterators = loops, Updates(), Iterators(loops, mark)
         self._is_dormant = True
         self.is_dropped = False
         """Whether no marked loop has come while it was dormant."""
@@ -92,7 +97,7 @@ class Nest:
         self._step = self._counted = 0
         """The number of completed steps, and the number of updates when the last one was counted."""
         self._has_trained = self._names_objects_inside = False
-        self._is_asked = self._owes_summary = False
+        self._is_asked = self._owes_summary = self._awaits_first_step = False
         self._obstacle: Obstacle | None = None
         """Why no loop can take snapshots."""
         self._fast_forward: FastForward | None = None
@@ -114,6 +119,13 @@ class Nest:
             return self._advance_dormant(loop) if self._is_dormant else self._advance(loop)
         finally:
             self._is_asked = False
+
+    def note_made(self, loop: Loop) -> None:
+        """Note how the script has made a marked iterator, if a restart would not come to that before its snapshot."""
+        if self._is_dormant or self._is_unprotected or self._is_asked:
+            return
+        if any(not other.is_epochs for other in self._open):
+            loop.recipe = recipe_of(loop.cursor.iterable, self._objects.variables)
 
     def leave(self, loop: Loop) -> None:
         """Note that the script has left ``loop``, at its end or before."""
@@ -222,7 +234,7 @@ class Nest:
             for loop in self._loops.values()
             if not isinstance(loop.cursor.iterable, Iterator | range)
         }
-        return ScriptObjects({**options.objects, **iterables}, self)
+        return ScriptObjects({**options.objects, **iterables}, self._iterators)
 
     def _start_afresh(self) -> None:
         self._counted = self.updates.count
@@ -316,6 +328,7 @@ class Nest:
             self._objects.hooks.end_epoch()
         is_step, self._counted = self.updates.count > self._counted, self.updates.count
         self._step += is_step
+        self._awaits_first_step &= not is_step
         loops = [*loop.outer, loop]
         if not self._has_trained:
             self._has_trained, self._step = True, self._training.agree(self._step, max)
@@ -329,6 +342,8 @@ class Nest:
             self._training.miss(self._step, obstacle)
         elif loop.is_epochs and self._names_objects_inside:
             self._training.count(self._step)  # a restart would not know them yet
+        elif loop.is_epochs and not is_due and self._needs_top_of_epoch(loop, profile):
+            self._training.count(self._step)
         elif is_step:
             self._training.after(self._step, position, is_due=is_due)
         else:
@@ -341,15 +356,31 @@ class Nest:
             self._warm.why_not_back = dry.why_not_back([loops[0], *self._others(loops)])
             self._warm.stepped()
 
+    def _needs_top_of_epoch(self, loop: Loop, profile: LoopProfile) -> bool:
+        """Return whether a restart could not resume between two epochs, since the code at their top makes a part of the state."""
+        if profile.needs_top is None:
+            has_inner = any(self._profiles[lines].trains for lines in loop.arrivals)
+            start, variables = loop.start, self._objects.variables
+            own = has_inner and start is not None and not variables.can_skip_from(start)
+            profile.needs_top = self._training.holds_for_any(own)
+        return profile.needs_top
+
     def _fetch(self, loop: Loop, profile: LoopProfile) -> Any:
         variables, cursor = self._objects.variables, loop.cursor
         is_followed = self._fast_forward is None
-        if is_followed and loop.start is None and not loop.is_epochs:
+        if is_followed and loop.start is None:
             loop.start = variables.mark()
+        expected = cursor.next_number
         item = cursor.fetch(is_checked=loop.is_epochs)
         if item is END:
             return END
-        if not loop.is_epochs and (profile.trains or not self._has_trained):
+        if loop.unchecked_items and expected is not None:
+            self._check_number(loop, item, expected)
+        if type(item) is int and not self._is_dormant and not self._warm.is_dry:
+            self._training.verifier.counted(cursor.name, cursor.count, item)
+        if not loop.is_epochs and (
+            profile.trains or not self._has_trained or self._awaits_first_step
+        ):
             self._shown(loop, item)
         loop.round_began_after, loop.arrivals, loop.is_resumed = self.updates.count, {}, False
         if loop.is_epochs:
@@ -360,6 +391,16 @@ class Nest:
             profile.observed_items += 1
             loop.before_body = variables.mark()
         return item
+
+    def _check_number(self, loop: Loop, item: object, expected: int) -> None:
+        """Say so if a loop that has been resumed repeats or skips a number. That may show only after the first step."""
+        loop.unchecked_items -= 1
+        if item != expected:
+            change = NotResumed.OTHER_NUMBER(loop=loop.cursor.name, item=item, expected=expected)
+            log.rank().tell_drill("differs", change.reason)
+            self._training.say(
+                f"after the resume, {change.reason}, so a round may be repeated or skipped"
+            )
 
     def _shown(self, loop: Loop, item: Any) -> Any:
         """Return a fetched item, after showing it to the verifier."""
@@ -387,11 +428,13 @@ class Nest:
             saved.append(
                 SavedLoop(site.lines, loop.rounds, place, loop.round_start, loop.start, stepped)
             )
-        others = [other.cursor for other in self._others(loops) if other.cursor.count]
-        self._training.rereading_s = sum(
-            cursor.rereading_s for cursor in (*(loop.cursor for loop in loops), *others)
+        others = [other for other in self._others(loops) if other.cursor.count or other.recipe]
+        of_loops_s = sum(loop.cursor.rereading_s for loop in (*loops, *others))
+        self._training.rereading_s = of_loops_s + sum(
+            held.rereading_s for held in passes.held_trackers()
         )
-        return Position(saved, [cursor.place() for cursor in others])
+        recipes = tuple((other.cursor.line, other.recipe) for other in others if other.recipe)
+        return Position(saved, [other.cursor.place() for other in others], recipes)
 
     def _others(self, loops: list[Loop]) -> list[Loop]:
         others = (loop for loop in self._loops.values() if loop not in loops)
@@ -404,18 +447,6 @@ class Nest:
                 self._training.say(
                     f"only the first round of the loop at {unmarked.place} is protected; wrap its iterable in distroml.epochs"
                 )
-
-    # --- for ``ScriptObjects`` ---
-
-    def trackers(self) -> list[Batches]:
-        """Return the trackers of the loaders that marked loops are reading."""
-        loops = (loop for loop in self._loops.values() if not loop.cursor.has_ended)
-        return [tracker for loop in loops for tracker in loop.cursor.trackers]
-
-    def mover_of(self, iterator: object) -> object | None:
-        """Return the marked loop that a restart would pull ``iterator`` forward with, if any."""
-        loops = (loop for loop in self._loops.values() if not loop.cursor.has_ended)
-        return next((loop for loop in loops if id(iterator) in loop.cursor.parts()), None)
 
     # --- while its steps are discarded ---
 
@@ -456,12 +487,13 @@ class Nest:
             if self.updates.count > 1:
                 self._drop(NotResumed.ANOTHER_LOOP(step=fast_forward.step))
             return None
-        if obstacle := fast_forward.align(loop, site):
-            if fast_forward.entered:
+        if obstacle := fast_forward.align(loop, site, self._objects):
+            if not fast_forward.can_give_way:
                 self._raise(obstacle)
             self._drop(obstacle)
             return None
         profile.trains, profile.stepped = True, set(fast_forward.goal.stepped)
+        loop.unchecked_items = CHECKED_NUMBERS * loop.cursor.may_count_in_variables
         if not fast_forward.is_at_last:
             try:
                 item = fast_forward.enter(loop, self._objects)
@@ -472,8 +504,13 @@ class Nest:
             return (item,)
         loops = [*fast_forward.entered, loop]
         self._step = fast_forward.arrive(
-            loop, self._others(loops), self._objects, partial(self._position, loops)
+            loop,
+            self._others(loops),
+            self._objects,
+            partial(self._position, loops),
+            self._iterators,
         )
+        self._awaits_first_step = True
         self._fast_forward, self._counted, self._has_trained = None, self.updates.count, True
         return None
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import dis
 import functools
 import inspect
+import itertools
 import os
 import sys
 from collections.abc import Container, Iterator
@@ -26,6 +27,9 @@ from distroml.runtime.training.state.values.variables.user_code import OURS, is_
 
 Statement = tuple[int, CodeType, int]
 """A running ``for`` statement: the depth of its frame, its code, and the offset of the instruction that fetches."""
+
+training_code: set[CodeType] = set()
+"""The functions that are known to train in their own loops, although they may be generators."""
 
 _STORES = ("STORE_FAST", "STORE_NAME", "STORE_GLOBAL", "STORE_DEREF")
 
@@ -82,8 +86,7 @@ def locate(marked: Container[Statement | None] = ()) -> Site:
             within.append((depth, frame.f_code, offset))
             if within[-1] not in marked:
                 rounds.append(_round(frame, line, targets))
-    # Generators, such as that of a progress bar, only pass the request on.
-    askers = [pair for pair in frames if not pair[1].f_code.co_flags & inspect.CO_GENERATOR]
+    askers = [pair for pair in frames if not _passes_on(pair[1])]
     depth, asker = (askers or frames)[-1]
     return Site(
         tuple(
@@ -104,20 +107,28 @@ def is_at_for(frame: FrameType) -> bool:
 
 def is_asking(site: Site | None) -> bool:
     """Return whether the present request comes from the ``for`` statement of ``site``, and not from its body."""
-    frames = (frame for frame in _frames() if not frame.f_code.co_flags & inspect.CO_GENERATOR)
+    frames = (frame for frame in _frames() if not _passes_on(frame))
     if site is None or site.statement is None or (asker := next(frames, None)) is None:
         return False
     return asker.f_code is site.statement[1] and asker.f_lasti == site.statement[2]
 
 
-def count_as_script() -> None:
-    """Treat the package that has the marked loop as the script's own code, even if it is installed like a library."""
-    for module in map(callers.module_of, callers.frames()):
-        if (package := module.partition(".")[0]) not in (*OURS, *PROGRESS_BARS):
-            if not is_user_code(module):
-                user_code.set_adapter_modules([package])
-                kinds.forget_classes()
-            return
+def count_as_script(*packages: str) -> None:
+    """Treat packages with marked loops as the script's own code, even if they are installed like libraries.
+
+    By default, that is the package which is asking for an item.
+    """
+    running = (callers.module_of(frame) for frame in callers.frames())
+    others = (name for name in running if name.partition(".")[0] not in (*OURS, *PROGRESS_BARS))
+    for module in packages or itertools.islice(others, 1):
+        if not is_user_code(module):
+            user_code.count_as_users(module)
+            kinds.forget_classes()
+
+
+def _passes_on(frame: FrameType) -> bool:
+    """Return whether a frame asks for items on behalf of its caller, as the generator of a progress bar does."""
+    return bool(frame.f_code.co_flags & inspect.CO_GENERATOR) and frame.f_code not in training_code
 
 
 def _frames() -> Iterator[FrameType]:

@@ -16,6 +16,7 @@ import os
 import sys
 import warnings
 import weakref
+from types import GeneratorType
 
 from ..callers import frames, is_library, is_standard, module_of
 
@@ -80,8 +81,10 @@ class Observer:
         variables = _variables(frame)
         found = {name: _look_up(name, variables) for name in names}
         found = {name: value for name, value in found.items() if value is not _MISSING}
+        iterators = list(_iterators(variables))
         return {
-            "file": os.fsencode(_relative(path, self._code)).decode(errors="replace"),
+            "file": self._name(path),
+            "module": _import_name(frame.f_globals),
             "line": frame.f_lineno,
             "package": module_of(frame).partition(".")[0],
             "is_library": is_library(code.co_filename),
@@ -92,8 +95,17 @@ class Observer:
                 for name, value in found.items()
                 if type(value) in (list, tuple, dict, set)
             },
-            "iterators": {name: self._mark(value) for name, value in _iterators(variables)},
+            "iterators": {name: self._mark(value) for name, value, _ in iterators},
+            "passes": [name for name, value, _ in iterators if _is_of_loader(value)],
+            "owners": {
+                name: (self._name(os.path.realpath(module["__file__"])), _import_name(module))
+                for name, _, owner in iterators
+                if (module := _globals_of_class(owner)).get("__file__")
+            },
         }
+
+    def _name(self, path: str) -> str:
+        return os.fsencode(_relative(path, self._code)).decode(errors="replace")
 
     def _mark(self, value: Any, depth: int = 2) -> int | str:
         """Return a small value that differs if a variable holds another item than before."""
@@ -201,11 +213,31 @@ def _attributes(value: object) -> dict[str, Any]:
         return {}
 
 
-def _iterators(variables: dict[str, Any]) -> Iterator[tuple[str, object]]:
-    """Yield the variables that hold iterators other than files, and such attributes of variables."""
+def _iterators(variables: dict[str, Any]) -> Iterator[tuple[str, object, object]]:
+    """Yield the variables that hold iterators other than files, and such attributes of variables with their owners."""
     for name, value in variables.items():
         is_code = issubclass(type(value), (type, type(sys)))
         members = () if is_code else _attributes(value).items()
         for path, held in ((name, value), *((f"{name}.{key}", part) for key, part in members)):
             if hasattr(type(held), "__next__") and not hasattr(type(held), "write"):
-                yield path, held
+                if not (type(held) is GeneratorType and held.gi_running):  # it is the loop itself
+                    yield path, held, None if held is value else value
+
+
+def _is_of_loader(iterator: object) -> bool:
+    """Return whether an iterator is a pass over a ``DataLoader``, which a snapshot finds by itself."""
+    return any(
+        str(base.__module__).startswith("torch.utils.data.") for base in type(iterator).__mro__
+    )
+
+
+def _globals_of_class(owner: object) -> dict[str, Any]:
+    module = type(owner).__module__
+    is_own = owner is not None and str(module).partition(".")[0] not in _WITHOUT_LOOPS
+    return _attributes(sys.modules.get(module)) if is_own else {}
+
+
+def _import_name(names: dict[str, Any]) -> str:
+    """Return the name by which a module was imported, given its globals. That of a script is empty."""
+    name = str(getattr(names.get("__spec__"), "name", None) or names.get("__name__"))
+    return "" if name == "__main__" else name

@@ -127,6 +127,8 @@ def _is_uncaught(error: BaseException, trace: TracebackType | None) -> bool:
     if trace is None:
         return isinstance(error, SyntaxError)
     top = trace.tb_frame
+    if top.f_back is not None and top.f_back.f_code.co_name == "_run_module_as_main":
+        top = top.f_back  # a script with stored marks leaves that frame out
     return top.f_back is None and top.f_code.co_name in ("<module>", "_run_module_as_main")
 
 

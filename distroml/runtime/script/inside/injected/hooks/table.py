@@ -153,6 +153,12 @@ MEMORY = _feature(
         torch.distributed.*batch_isend_irecv torch.utils.data._utils.signal_handling._set_worker_signal_handlers
     """,
 )
+MARKS = _feature(
+    "marks",
+    "Marks the loops that `distroml-marks.toml` names, when their code is compiled.",
+    needs="memory",
+    steers="SourceFileLoader.get_code sys.path_hooks runpy._run_module_as_main",
+)
 UNDO = _feature(
     "undo",
     "Takes the run's own files back to the memory snapshot from which it resumes.",

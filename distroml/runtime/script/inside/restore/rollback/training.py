@@ -235,6 +235,13 @@ class Training:
         """Return what ``reduce`` makes of the values of all ranks."""
         return self._peers.agree(value, reduce)
 
+    def holds_for_any(self, condition: bool) -> bool:
+        """Return whether a condition holds on any rank. At a step boundary, that counts as true without an answer."""
+        if not self._has_given_up:
+            with self.unless_late():
+                return self._peers.agree(condition, any)
+        return True
+
     def set_interval(self, every: int) -> None:
         """Take a snapshot after each ``every`` steps, instead of choosing the interval."""
         self._pace.set(every)

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import functools
+import threading
 import weakref
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from contextlib import contextmanager, nullcontext
 from itertools import islice
 from typing import Any, NamedTuple
@@ -24,7 +25,9 @@ from distroml.runtime.script.inside.state.loaders.tracking import has_own_iter, 
 from distroml.runtime.training import torch_compat
 
 _END = object()
-_open: weakref.WeakSet[Any] = weakref.WeakSet()
+_open: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
+"""The loader iterators that are in the middle of an epoch, each with the id of the last ``reads_of`` that read it."""
+_reader = threading.local()
 
 
 class Start(NamedTuple):
@@ -227,9 +230,9 @@ def watch_iterators() -> None:
     """Start tracking which loader iterators are in the middle of an epoch."""
 
     def next_batch(plain: Callable[[Any], Any], iterator: Any) -> Any:
-        _open.discard(iterator)
+        _open.pop(iterator, None)
         batch = plain(iterator)
-        _open.add(iterator)
+        _open[iterator] = getattr(_reader, "id", 0)
         return batch
 
     MEMORY.steer(torch_compat.LoaderIterator, "__next__", next_batch)
@@ -242,9 +245,26 @@ def own_reads() -> Iterator[None]:
     try:
         yield
     finally:
-        _open.intersection_update(before)
+        for iterator in set(_open) - before:
+            _open.pop(iterator, None)
 
 
-def open_iterators() -> list[Any]:
-    """Return the loader iterators that are in the middle of an epoch, except those of ``own_reads``."""
-    return list(_open)
+@contextmanager
+def reads_of(owner: object) -> Iterator[None]:
+    """Attribute the iterators that the block reads to ``owner``, whose position includes theirs."""
+    before = getattr(_reader, "id", 0)
+    _reader.id = before or id(owner)
+    try:
+        yield
+    finally:
+        _reader.id = before
+
+
+def open_iterators(but: Container[int] = ()) -> list[Any]:
+    """Return the loader iterators that are in the middle of an epoch, except those of ``own_reads``.
+
+    Args:
+        but: the ids of iterators, or of their owners, to leave out.
+    """
+    pairs = list(_open.items())
+    return [iterator for iterator, owner in pairs if owner not in but and id(iterator) not in but]

@@ -6,7 +6,7 @@ import concurrent.futures
 import gc
 import sys
 import weakref
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, Protocol
 
@@ -26,13 +26,14 @@ from distroml.runtime.script.inside.state.inventory import Inventory, batches, d
 from distroml.runtime.script.inside.state.inventory.batches import Epochs
 from distroml.runtime.script.inside.state.inventory.hooks import Hooks
 from distroml.runtime.script.inside.state.inventory.pass_counters import PassCounters
-from distroml.runtime.script.inside.state.loaders.batches import Batches
+from distroml.runtime.script.inside.state.loaders.batches import Batches, Proxy
 from distroml.runtime.script.inside.state.loaders.persistent import PersistentLoaders
 from distroml.runtime.script.inside.state.variables.carried import Variables
 from distroml.runtime.script.inside.state.variables.frames import Callers, script_frames
 from distroml.runtime.training.state.values.seeding import accelerator_in_use
 from distroml.runtime.training.state.values.stateful import has_state_dict, parameters_of
 from distroml.runtime.training.state.values.variables import members, policy
+from distroml.runtime.training.state.values.variables.search import Path
 
 MAX_LISTED = 8
 
@@ -42,6 +43,9 @@ class Readers(Protocol):
 
     def trackers(self) -> list[Batches]: ...
     def mover_of(self, iterator: object) -> object | None: ...
+    def can_restore(self, iterator: object) -> bool: ...
+    def saved(self, iterator: Any, variables: Variables) -> Any: ...
+    def restored(self, path: Path, saved: Any, variables: Variables) -> object: ...
 
 
 class ScriptObjects:
@@ -84,6 +88,7 @@ class ScriptObjects:
             self._ignores,
             is_replayed=self._is_replayed,
             is_plain=policy.is_plain,
+            can_restore=self._readers.can_restore if self._readers else lambda value: False,
         )
         self.variables.has_marked_loops = bool(self._readers)
         batches.watch_iterators()
@@ -127,10 +132,16 @@ class ScriptObjects:
     def state_dict(self) -> dict[str, Any]:
         log.at_risk("hooks", self.hooks.change())
         self.variables.scan(is_thorough=True)
+        readers, held = self._readers, self.variables.iterators()
         return {
+            "held": {
+                path: readers.saved(value, self.variables)
+                for path, value in held.items()
+                if readers
+            },
             "stateful": {name: stateful.state_dict() for name, stateful in self._stateful.items()},
             "replaced": self._originals.replaced(self._stateful),
-            "iterators": self._iterators(),
+            "iterators": self._iterators(held.values()),
             "epochs": self._epochs and self._epochs.state_dict(),
             "loaders": self._loaders.state_dict(self._readers.trackers() if self._readers else ()),
             "counters": self._counters.state_dict(),
@@ -159,7 +170,12 @@ class ScriptObjects:
         if self._epochs is not None:
             self._epochs.load_state_dict(saved["epochs"])
         self._counters.load_state_dict(saved["counters"])
-        self.variables.load_state_dict(saved["variables"])
+        readers, lost = self._readers, saved.get("held", {})
+        held = {
+            path: readers.restored(path, lost[path], self.variables) for path in lost if readers
+        }
+        with self.variables.holding(held):
+            self.variables.load_state_dict(saved["variables"])
 
     def _sort(self) -> None:
         self.modules = _of_type(self._found, nn.Module)
@@ -181,6 +197,8 @@ class ScriptObjects:
         """Return whether a restart brings an iterator to its position. It cannot if an earlier loop has read it too."""
         if self._readers is None or (loop := self._readers.mover_of(value)) is None:
             return False
+        if issubclass(type(value), Proxy):  # a pass over a loader can go to any position
+            return True
         if id(value) not in self._movers:
             # Not all iterators have weak references. Forget those that only this table holds.
             self._movers = {
@@ -188,10 +206,11 @@ class ScriptObjects:
             }
         return self._movers.setdefault(id(value), (value, weakref.ref(loop)))[1]() is loop
 
-    def _iterators(self) -> dict[str, list[tuple[str, str]]]:
+    def _iterators(self, held: Iterable[object]) -> dict[str, list[tuple[str, str]]]:
         """Return the script variables that hold each stateful loader's iterator, by loader name.
 
-        Any other iterator in the middle of an epoch is reported as a risk, because its position cannot be restored.
+        Any other iterator in the middle of an epoch is reported as a risk, unless it is among the ``held`` ones, whose
+        positions the snapshot has, or the script will not read it again.
         """
         loaders = {
             id(iterator): name
@@ -204,8 +223,10 @@ class ScriptObjects:
         for root, name, value in self._variables():
             if id(value) in loaders:
                 holders.setdefault(loaders[id(value)], []).append((root, name))
+        dead = self._callers.dead_values(self._scopes().values()) if self._readers else ()
+        known = {*map(id, held), *map(id, dead), *self._loaders.kept_iterators()}
         is_lost = any(
-            loaders.get(id(iterator)) not in holders for iterator in batches.open_iterators()
+            loaders.get(id(iterator)) not in holders for iterator in batches.open_iterators(known)
         )
         entry = NoSnapshot.UNMARKED_ITERATOR if self._readers else NoSnapshot.UNNAMED_LOADER
         log.at_risk("iterators", entry() if is_lost else None)

@@ -61,7 +61,8 @@ class PersistentLoaders:
         is_known = any(batches.loader() is inner for batches in self._batches.values())
         if not is_known and _keeps_state(inner) and not why_not_trackable(inner):
             self._batches[key] = track(inner, "evaluation")
-            self._batches[key].begin()
+            if self._batches[key].progress.number < 0:  # else a pass may be under way
+                self._batches[key].begin()
             self._restore()
 
     def state_dict(self, but: Container[Batches]) -> dict[str, Any]:
@@ -73,6 +74,13 @@ class PersistentLoaders:
                     batches.begin()
                 positions[key] = batches.state_dict()
         return positions
+
+    def kept_iterators(self) -> set[int]:
+        """Return the ids of what the loaders hold, such as an iterator that lasts from pass to pass."""
+        loaders = (batches.loader() for batches in self._batches.values())
+        return {
+            id(held) for loader in loaders if loader is not None for held in vars(loader).values()
+        }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._saved = dict(state)

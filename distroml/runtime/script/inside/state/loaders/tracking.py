@@ -26,12 +26,13 @@ begins_pass: Callable[[Any], Iterator[Any] | None] | None = None
 
 
 def intercept(begin: Callable[[Any], Iterator[Any] | None]) -> None:
-    """Make ``iter(loader)`` return ``begin(loader)`` unless that is None, for all classes of ``DataLoader`` that exist."""
+    """Make ``iter(loader)`` return ``begin(loader)`` unless that is None, for all classes of ``DataLoader``."""
     global begins_pass
     begins_pass, kinds = begin, [DataLoader]
     for kind in kinds:
         _patch_iter(kind)
         kinds += kind.__subclasses__()
+    _patch_later_classes()
 
 
 def stop_intercepting() -> None:
@@ -113,6 +114,17 @@ def _patch_iter(kind: Any) -> Callable[[Any], Iterator[Any]]:
 
     MEMORY.steer(kind, "__iter__", iterate)
     return own
+
+
+@functools.cache
+def _patch_later_classes() -> None:
+    def note(check: Callable[[Any], None], loader: Any) -> None:
+        if begins_pass is not None:
+            _patch_iter(cast(Any, type(loader)))
+        check(loader)
+
+    # Every loader's constructor ends with this call.
+    MEMORY.steer(DataLoader, "check_worker_number_rationality", note)
 
 
 @functools.cache

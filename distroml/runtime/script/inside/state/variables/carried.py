@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 import re
 import time
-from collections.abc import Callable, Container, Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from typing import Any
 
 from distroml.model.layout.obstacles import NoSnapshot, NotResumed, Obstacle, Obstructed
@@ -21,15 +21,23 @@ from distroml.runtime.script.inside.state.capture.optimizers import (
 from distroml.runtime.script.inside.state.edits import credentials, edit, schedules, settings
 from distroml.runtime.script.inside.state.variables.changes import Changes
 from distroml.runtime.script.inside.state.variables.edited import EditedRestoration, Moves
-from distroml.runtime.script.inside.state.variables.entries import Entry, Origin, Table, entries_in
+from distroml.runtime.script.inside.state.variables.entries import (
+    ITERATOR,
+    Entry,
+    Origin,
+    Table,
+    entries_in,
+)
 from distroml.runtime.script.inside.state.variables.frames import Locals, is_bookkeeping
 from distroml.runtime.script.inside.state.variables.process import Processes
 from distroml.runtime.script.inside.state.variables.readers import TOO_LARGE
 from distroml.runtime.script.inside.state.variables.restoring import Restoration
 from distroml.runtime.script.inside.state.variables.watch import Watch, form_of, state_of
 from distroml.runtime.training.state.values.variables.decoding import scope_named
+from distroml.runtime.training.state.values.variables.members import members_of
 from distroml.runtime.training.state.values.variables.policy import Apart, reference_to
 from distroml.runtime.training.state.values.variables.search import Found, Path, spelled
+from distroml.runtime.training.state.values.variables.user_code import globals_of
 from distroml.runtime.training.torch_compat import is_of_fsdp
 
 MAX_NAMED = 5
@@ -57,6 +65,7 @@ class Variables:
         ignores: returns whether to skip a name of an object, or of a dict of globals.
         epoch: returns a value that changes with each epoch.
         is_replayed: returns whether a value is an iterator that a newcomer pulls forward, and that needs no copy.
+        can_restore: returns whether a value is an iterator that a newcomer makes or moves.
         is_plain: returns whether the attributes of a library's object may be restored like the script's own.
     """
 
@@ -68,6 +77,7 @@ class Variables:
         epoch: Callable[[], object] = lambda: None,
         is_replayed: Callable[[object], bool] = lambda value: False,
         is_plain: Callable[[object], bool] = lambda value: False,
+        can_restore: Callable[[object], bool] = lambda value: False,
     ) -> None:
         self._roots, self._apart, self._epoch = roots, apart, epoch
         self._watch = Watch(
@@ -76,7 +86,7 @@ class Variables:
             ),
             is_plain,
         )
-        self._watch.is_replayed = is_replayed
+        self._watch.is_replayed, self._watch.can_restore = is_replayed, can_restore
         self._optimizers: list[Callable[[], object]] = []
         """Weak references to optimizers of user-defined classes, whose attributes are in no ``state_dict``."""
         self._clock_s = time.monotonic()
@@ -148,6 +158,44 @@ class Variables:
         self.is_training = True
         before, now = _entries_at(mark), _entries_at(self.mark())
         return {path for path, entry in now.items() if before.get(path) != entry}
+
+    def can_skip_from(self, mark: Mark) -> bool:
+        """Return whether a process that has the variables of ``mark`` could get the present ones without running the script."""
+        before, now = _entries_at(mark), _entries_at(self.mark())
+        return all(
+            path in before and before[path].digest == entry.digest
+            for path, entry in now.items()
+            if entry.obstacle and entry.origin == "setup"
+        )
+
+    def path_of(self, value: object) -> Path | None:
+        """Return where the last scan has found an object, if it has."""
+        return self._watch.search.homes.get(id(value))
+
+    def value_at(self, path: Path) -> object:
+        """Return the present value of a variable, or None if this process lacks it."""
+        name, *keys = path
+        value = self._all_roots().get(str(name))
+        if value is None:
+            with suppress(LookupError):
+                value = scope_named(str(name))
+        for key in keys:
+            value = None if value is None else members_of(globals_of(value) or value).get(key)
+        return value
+
+    def iterators(self) -> dict[Path, object]:
+        """Return the iterators of the last scan for which ``can_restore`` held."""
+        entries = self._watch.table.entries.items()
+        return {path: self.value_at(path) for path, entry in entries if entry.digest == ITERATOR}
+
+    @contextmanager
+    def holding(self, iterators: dict[Path, object]) -> Iterator[None]:
+        """Let a restoration within the block put these iterators into their variables."""
+        self._watch.iterators = iterators
+        try:
+            yield
+        finally:
+            self._watch.iterators = {}
 
     def go_back_to(
         self, mark: Mark, state: dict[str, Any] | None = None, but: Container[Path] = ()
@@ -264,11 +312,7 @@ class Variables:
                         reference_to(obj) for obj in apart if is_users_optimizer(obj)
                     ]
                     watch.search.forget()
-                optimizers = {
-                    f"optimizer[{index}]": reference()
-                    for index, reference in enumerate(self._optimizers)
-                }
-                roots = {**self._scopes, **self._roots(), **optimizers}
+                roots = self._all_roots()
                 functions = {name for name, root in roots.items() if type(root) is Locals}
                 self._new_functions = functions - watch.root_names()
                 found = watch.scan(roots, origin_of, **how)
@@ -289,6 +333,11 @@ class Variables:
                 self._failure = NoSnapshot.TOO_MANY_VARIABLES(variable=spelled(beyond))
             return found
         return None
+
+    def _all_roots(self) -> dict[str, object]:
+        numbered = enumerate(self._optimizers)
+        optimizers = {f"optimizer[{index}]": reference() for index, reference in numbered}
+        return {**self._scopes, **self._roots(), **optimizers}
 
     def _risk(self) -> Obstacle | None:
         if self._failure or not (risks := self._watch.risks):

@@ -8,7 +8,7 @@ from typing import Any
 from distroml.runtime.script.inside.state.edits import schedules, settings
 from distroml.runtime.script.inside.state.edits.edit import Edit
 from distroml.runtime.script.inside.state.edits.settings import key_of, plain
-from distroml.runtime.script.inside.state.variables.entries import Entry
+from distroml.runtime.script.inside.state.variables.entries import ITERATOR, Entry
 from distroml.runtime.script.inside.state.variables.frames import Locals, is_bookkeeping
 from distroml.runtime.script.inside.state.variables.restoring import MISSING, Restoration
 from distroml.runtime.training.state.values.variables.kinds import info_of
@@ -100,7 +100,7 @@ class EditedRestoration(Restoration):
             is_own = self._edit.is_extra_rank and info_of(type(live)).kind == "generator"
             return is_own and self._edit.differs(path, settings.noted.get(path))
         own = self._watch.table.entries.get(path)
-        if own is not None and own.digest == entry.digest:
+        if entry.digest == ITERATOR or (own is not None and own.digest == entry.digest):
             return False
         if entry.form != "shell" and callable(live):  # the digest of a function has its line
             return True

@@ -22,6 +22,8 @@ Form = Literal[
     "state",  # what a library's ``state_dict`` returns
     "deleted",
 ]
+ITERATOR = "#iterator"
+"""The target of an alias for an iterator that a replacement process makes or moves by other means."""
 Origin = Literal["top", "setup", "training"]
 """The phase in which a variable got its value.
 

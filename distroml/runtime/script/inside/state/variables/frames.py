@@ -7,7 +7,7 @@ import dis
 import functools
 import inspect
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from types import CodeType, FrameType
 from typing import Any
 
@@ -56,6 +56,14 @@ class Callers:
                 )
         return roots
 
+    def dead_values(self, roots: Iterable[object]) -> Iterator[object]:
+        """Yield the values of those variables of ``roots`` that the script will not read again."""
+        for root in roots:
+            if type(root) is Locals:
+                yield from root.dead_values()
+            elif type(root) is dict:
+                yield from map(root.get, self._dead_globals.get(id(root), ()))
+
     def is_dead(self, owner: object, name: str) -> bool:
         """Return whether this is a global whose value the script will not read again."""
         return name in self._dead_globals.get(id(owner), ())
@@ -77,10 +85,13 @@ class Locals(Scope):
 
     def __init__(self, frame: FrameType, *, may_end: bool = False) -> None:
         dead = dead_names(frame.f_code, frame.f_lasti, may_end)
-        super().__init__(
-            {name: value for name, value in _locals_of(frame).items() if name not in dead}
-        )
+        values = _locals_of(frame)
+        super().__init__({name: value for name, value in values.items() if name not in dead})
         self._frame, self._dead = frame, dead
+
+    def dead_values(self) -> list[object]:
+        """Return the values of the variables that it leaves out."""
+        return values_in(self._frame, [*self._dead])
 
     @property
     def names(self) -> set[str]:

@@ -13,7 +13,7 @@ from distroml.runtime.script.inside.state.capture.addresses import can_take
 from distroml.runtime.script.inside.state.capture.byte_logs import ByteLog
 from distroml.runtime.script.inside.state.edits import settings, translation
 from distroml.runtime.script.inside.state.variables import process
-from distroml.runtime.script.inside.state.variables.entries import Entry
+from distroml.runtime.script.inside.state.variables.entries import ITERATOR, Entry
 from distroml.runtime.script.inside.state.variables.readers import decode_items
 from distroml.runtime.script.inside.state.variables.watch import IN_LIBRARY, Watch
 from distroml.runtime.training.state.values.variables import members, native
@@ -125,7 +125,11 @@ class Restoration:
                 members.delete(self.values[path[:-1]], path[-1])
             self.values[path] = MISSING
         elif entry.form == "alias":
-            if (target := self._find(entry.digest)) is not live:
+            is_iterator = entry.digest == ITERATOR
+            target = (
+                self._watch.iterators.get(path, live) if is_iterator else self._find(entry.digest)
+            )
+            if target is not live:
                 if entry.obstacle:
                     raise _Refused(entry.obstacle)
                 self.assign(path, target)

@@ -11,7 +11,13 @@ from torch import nn
 
 from distroml.runtime.script.inside.state.capture.byte_logs import ByteLog
 from distroml.runtime.script.inside.state.edits import credentials
-from distroml.runtime.script.inside.state.variables.entries import Entry, Form, Origin, Table
+from distroml.runtime.script.inside.state.variables.entries import (
+    ITERATOR,
+    Entry,
+    Form,
+    Origin,
+    Table,
+)
 from distroml.runtime.script.inside.state.variables.readers import (
     ItemsReader,
     Reader,
@@ -67,6 +73,10 @@ class Watch:
     ) -> None:
         self.is_replayed: Callable[[object], bool] = lambda value: False
         """Whether a value that cannot be copied is an iterator that a replacement process pulls forward."""
+        self.can_restore: Callable[[object], bool] = lambda value: False
+        """Whether a value is an iterator that a replacement process can make or move."""
+        self.iterators: dict[Path, object] = {}
+        """The iterators that this process has made or moved, by the variable that is to hold each, until it does."""
         self.table, self.apart = Table(), policy.Apart(())
         self.logs: dict[Path, ByteLog] = {}
         """The values that are too large for the table."""
@@ -173,6 +183,8 @@ class Watch:
                 entry = Entry("value", origin, data, [data])
         elif (home := scan.refer(value) or path) != path and not is_constant(value):
             entry = Entry("alias", origin, home)
+        elif path not in found.owners and self.can_restore(value):
+            entry = Entry("alias", origin, ITERATOR)
         elif path in found.owners:
             shell = encode_shell(value, scan.refer)
             entry = Entry("shell", origin, shell.digest(), [shell.data], obstacle_of(shell))

@@ -29,6 +29,11 @@ def set_adapter_modules(modules: Iterable[str]) -> None:
     _adapter_packages = frozenset(module.partition(".")[0] for module in modules)
 
 
+def count_as_users(module: str) -> None:
+    """Count the package of one more module as user code, wherever it is installed."""
+    set_adapter_modules([*_adapter_packages, module])
+
+
 def is_user_code(module: str | None) -> bool:
     """Return whether a module belongs to the package of the script or of the adapter, or to no library."""
     if module == "__main__":

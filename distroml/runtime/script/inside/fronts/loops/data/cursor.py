@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import time
+from collections import deque
 from collections.abc import Iterable, Iterator, Sized
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
@@ -99,6 +100,18 @@ class Cursor:
         return not self._sources and (self._is_over_numbers or type(self.iterable) is _CALLS)
 
     @property
+    def may_count_in_variables(self) -> bool:
+        """Whether its position may be among the script's variables, as that of an object with ``__next__`` is."""
+        return wrappers.has_own_code(self.iterable)
+
+    @property
+    def next_number(self) -> int | None:
+        """The item that would continue its evenly spaced numbers, if it is known to have such."""
+        numbers = self._numbers
+        is_known = numbers is not None and (self.count > 1 or numbers.stop is not None)
+        return numbers.first + self.count * numbers.stride if numbers and is_known else None
+
+    @property
     def _is_over_numbers(self) -> bool:
         return self._numbers is not None and not self._sources and len(self._draws) <= 1
 
@@ -172,8 +185,9 @@ class Cursor:
     def jump(self, place: Place, count: int, alignment: Alignment) -> None:
         """Continue after ``count`` saved numbers, as ``look_ahead`` has found."""
         assert self._iterator is not None
-        rest = itertools.islice(self._iterator, alignment.skipped, None)
-        self._iterator = itertools.chain(alignment.missing, rest)
+        # At once, since loading the snapshot may move an object that counts, which would then skip too far.
+        deque(itertools.islice(self._iterator, alignment.skipped), maxlen=0)
+        self._iterator = itertools.chain(alignment.missing, self._iterator)
         self._take_over(place)
         self.count = count
 

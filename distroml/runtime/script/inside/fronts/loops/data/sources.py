@@ -47,6 +47,8 @@ class SavedSource(NamedTuple):
     now: Any
     """The tracker's state, or None if the batches are to be read again."""
     length: int | None
+    is_continued: bool = False
+    """Whether the first pass had begun before the loop, so that ``opening`` lies within it."""
 
 
 class Source:
@@ -59,11 +61,13 @@ class Source:
         self.length: int | None = None
         with suppress(Exception):  # the script's sampler may raise anything
             self.length = length_of(self.tracker.loader())
-        self._is_continued = first.is_claimed
+        self._is_continued = first.is_claimed or (first.is_held and first.count > 0)
         self.is_steady = True
         self.is_passed_on = True
         """Whether the items contain the loader's own batches, so that no wrapper computes anything from them."""
         self._opening, self._pass = first.opening, first
+        if self._is_continued:
+            self._opening = pickling.dumps(self.tracker.state_dict()) if first.is_current else b""
         self._earlier: list[int] = []
         self._total = self._items = self._held = self._rate = 0
         self._probes: list[tuple[int, weakref.ref[Any]]] = []
@@ -111,23 +115,25 @@ class Source:
     def can_skip(self) -> bool:
         """Return whether the wrappers would be in the same state now, whatever the earlier batches had been."""
         is_covered = not self._earlier or self._pass.count >= self._held
-        return self.is_steady and is_covered and self._is_released
+        return not self._is_continued and self.is_steady and is_covered and self._is_released
 
     def saved(self, *, skips: bool) -> SavedSource:
         """Return the position, with or without the means to skip to it.
 
         Raises:
-            NotRepeatable: an earlier loop has begun the pass.
+            NotRepeatable: the pass had begun before the loop, and so has a later one.
         """
-        if self._is_continued:
+        if not self._opening:
             raise NotRepeatable(NotResumed.SHARED_ITERATOR())
         now = self.tracker.state_dict() if skips else None
         draws = list(self._draws)[-self._held :] if skips and not self._is_direct else []
-        return SavedSource(self._opening, self._earlier, self._held, draws, now, self.length)
+        return SavedSource(
+            self._opening, self._earlier, self._held, draws, now, self.length, self._is_continued
+        )
 
     def replay(self, saved: SavedSource) -> None:
         """Make the following reads lead to the ``saved`` position."""
-        self._saved, self._opening = saved, saved.opening
+        self._saved, self._opening, self._is_continued = saved, saved.opening, saved.is_continued
         self._draws.extend(saved.draws)
         self.tracker.ahead, self._is_released = min(saved.held, MAX_HELD), saved.now is not None
 
@@ -142,7 +148,9 @@ class Source:
     def _place(self, current: Pass, saved: SavedSource) -> None:
         number, done = len(self._earlier), current.count
         if saved.now is None:
-            if number == 0:
+            if number == 0 and saved.is_continued:
+                current.move_to(pickling.loads(saved.opening))
+            elif number == 0:
                 rest, _ = self.tracker.continued(pickling.loads(saved.opening))
                 current.continue_with(itertools.islice(rest, done, None), rest)
         elif number < len(saved.earlier):

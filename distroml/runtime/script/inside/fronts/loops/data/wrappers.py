@@ -6,6 +6,7 @@ import gc
 from collections.abc import Iterator
 from types import GeneratorType
 
+from distroml.runtime.script.inside.state.counting import PROGRESS_BARS
 from distroml.runtime.training.state.values.variables import members
 from distroml.runtime.training.state.values.variables.kinds import info_of
 from distroml.runtime.training.state.values.variables.user_code import is_user_code
@@ -35,6 +36,20 @@ def roots_of(iterable: object) -> dict[str, object]:
         elif info_of(type(part)).is_users:
             roots[f"part {number}"] = part
     return roots
+
+
+def has_own_code(iterable: object) -> bool:
+    """Return whether asking an iterable for an item may run Python code, other than that of a progress bar."""
+    for part in parts_of(iterable).values():
+        if type(part) is GeneratorType:
+            module = part.gi_frame.f_globals.get("__name__", "") if part.gi_frame else ""
+        elif (info := info_of(type(part))).kind in ("record", "library"):
+            module = info.module
+        else:
+            continue
+        if module.partition(".")[0] not in PROGRESS_BARS:
+            return True
+    return False
 
 
 def _held_by(part: object) -> Iterator[object]:

@@ -10,6 +10,7 @@ from typing import Any
 from distroml.model.layout.obstacles import NotResumed, Obstacle, one_of
 from distroml.runtime.script.inside.fronts.loops.data.cursor import END, Place
 from distroml.runtime.script.inside.fronts.loops.loop import Loop, Position, SavedLoop
+from distroml.runtime.script.inside.fronts.loops.resuming.iterators import Iterators
 from distroml.runtime.script.inside.fronts.loops.sites import Site
 from distroml.runtime.script.inside.injected.hooks.table import MEMORY
 from distroml.runtime.script.inside.restore.rollback.training import Training
@@ -17,6 +18,7 @@ from distroml.runtime.script.inside.state.capture.randomness import Randomness
 from distroml.runtime.script.inside.state.edits import edit
 from distroml.runtime.script.inside.state.inventory.objects import ScriptObjects
 from distroml.runtime.script.inside.state.loaders.batches import NotRepeatable
+from distroml.runtime.script.inside.state.variables.carried import Mark
 
 
 class FastForward:
@@ -28,6 +30,8 @@ class FastForward:
         self.entered: list[Loop] = []
         """The outer loops that are at their saved items."""
         self._has_jumped = False
+        self.can_give_way = True
+        """Whether the script could still go on from its own state."""
 
     @property
     def goal(self) -> SavedLoop:
@@ -46,22 +50,31 @@ class FastForward:
             and edit.is_same_site(self.goal.lines, loop.site.lines)
         )
 
-    def align(self, loop: Loop, site: Site) -> Obstacle | None:
+    def align(self, loop: Loop, site: Site, objects: ScriptObjects) -> Obstacle | None:
         """Skip ahead if the loop is over numbers. Return why the snapshot does not belong to this loop, if any rank finds so."""
         self._training.check_settings()
-        place, obstacle, alignment = self.goal.place, None, None
+        place, obstacle, alignment, own = self.goal.place, None, None, None
         count = place.taken - (not self.is_at_last)
+        is_outdated = self._training.notes.is_outdated
         if loop.rounds != self.goal.rounds:
             obstacle = NotResumed.ANOTHER_ROUND(step=self.step)
         elif place.numbers is not None and not loop.cursor.count:
+            # The script's own save wins over an outdated snapshot, so it must show how far that has moved the loop.
+            if self.is_at_last or not is_outdated:
+                own = self._rewind_counter(loop, objects)
             if (alignment := loop.cursor.look_ahead(place, count)) is None:
                 obstacle = NotResumed.NOT_AMONG_ITEMS(step=self.step, place=site.place)
-            elif alignment.missing and self._training.notes.is_outdated:
+            elif alignment.missing and is_outdated:
                 obstacle = NotResumed.OUTDATED(step=self.step)
         obstacle = self._training.agree(obstacle, one_of)
         self._has_jumped = alignment is not None and not obstacle
         if alignment is not None and not obstacle:
-            loop.cursor.jump(place, count, alignment)
+            with _muted():
+                loop.cursor.jump(place, count, alignment)
+        elif own is not None:
+            # An iterable that begins late although its variables have gone back does not depend on them.
+            self.can_give_way = alignment is not None and bool(alignment.missing)
+            objects.variables.go_back_to(own)
         return obstacle
 
     def enter(self, loop: Loop, objects: ScriptObjects) -> Any:
@@ -74,6 +87,7 @@ class FastForward:
         if self._has_jumped:
             item, differs = loop.cursor.fetch(is_checked=loop.is_epochs), False
         else:
+            self._rewind_counter(loop, objects)
             item, differs = self._replay(loop, saved.place)
         if saved.top is not None:
             # A new process has the variables of the first round already.
@@ -91,6 +105,7 @@ class FastForward:
             raise NotRepeatable(NotResumed.OTHER_EPOCHS())
         loop.start = objects.variables.revised(saved.start)
         self.entered.append(loop)
+        self.can_give_way = False
         return item
 
     def arrive(
@@ -99,6 +114,7 @@ class FastForward:
         others: Sequence[Loop],
         objects: ScriptObjects,
         here: Callable[[], Position],
+        iterators: Iterators,
     ) -> int:
         """Pull the innermost loop and the ``others`` forward, load the snapshot, and return its step.
 
@@ -107,13 +123,23 @@ class FastForward:
         """
         saved = self.goal
         loop.start = saved.start
-        pairs = _counterparts(self.position.iterators, others)
+        late = {
+            line: recipe
+            for line, recipe in self.position.recipes
+            if not any(other.cursor.line == line for other in others)
+        }
+        places = self.position.iterators
+        pairs = _counterparts([place for place in places if place.line not in late], others)
         if not self._has_jumped:
             pairs.insert(0, (loop, saved.place))
 
         def pull_forward(variables: dict[str, Any]) -> None:
-            if pairs and saved.start is not None:
+            if (pairs or late) and saved.start is not None:
                 objects.variables.go_back_to(saved.start, variables, but=saved.stepped)
+            for place in (place for place in places if place.line in late):
+                pairs.append(
+                    (iterators.make(late[place.line], place.line, objects.variables), place)
+                )
             for pulled, place in pairs:
                 self._replay(pulled, place)
 
@@ -124,6 +150,18 @@ class FastForward:
         verifier = self._training.verifier
         with objects.loading(pull_forward), verifier.checking_loaders(is_marked=True):
             return self._training.resume(0, revised if edit.current else self.position)
+
+    def _rewind_counter(self, loop: Loop, objects: ScriptObjects) -> Mark | None:
+        """Give the variables the values with which a loop began, if it may count in them. Return the present ones then.
+
+        The script's own save may have moved such a counter, and loading the snapshot moves it again. Both agree with the
+        loop only if that is pulled forward from its beginning.
+        """
+        if self.goal.start is None or not loop.cursor.may_count_in_variables:
+            return None
+        own = objects.variables.mark()
+        objects.variables.go_back_to(self.goal.start)
+        return own
 
     def _replay(self, loop: Loop, place: Place) -> tuple[Any, bool]:
         """Call ``Cursor.replay``. Other items than in the lost process are only reported."""

@@ -27,11 +27,11 @@ _CHANNEL: Final = "digests"
 _SUFFIX: Final = ".digests"
 _SIZE_BYTES: Final = 4
 
-Kind = Literal["before", "after", "weights"]
+Kind = Literal["before", "round", "after", "weights"]
 
 
 class Subject(NamedTuple):
-    """What was digested: a batch before or after the snapshot, or the weights after the next step."""
+    """What was digested: a batch before or after the snapshot, a loop's next number, or the weights after the next step."""
 
     kind: Kind
     source: str

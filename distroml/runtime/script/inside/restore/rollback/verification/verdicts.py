@@ -9,7 +9,7 @@ from distroml.common.text.quantities import counted, first_of
 from distroml.runtime.script.inside.restore.rollback.verification.records import Record, Subject
 
 MAX_NAMED_RANKS: Final = 3
-_ORDER: Final[tuple[str, ...]] = ("replay", "before", "after", "weights")
+_ORDER: Final[tuple[str, ...]] = ("replay", "before", "round", "after", "weights")
 """The kinds of findings in the order of time, so that a cause comes before its effects."""
 
 
@@ -130,6 +130,8 @@ def _difference(step: int, subject: Subject, before: Sequence[bytes], now: Produ
     if subject.kind == "weights":
         which = first_of([f"'{name}'" for name in names], 1) or "the number of parameters"
         return f"{which} of the weights after step {subject.number}"
+    if subject.kind == "round":
+        return f"item {subject.number} of {subject.source}, so a round may be repeated or skipped"
     when = f"in step {step + 1}" if subject.kind == "after" else "the last before the snapshot"
     part = f" (in {first_of(names, 1)})" if any(names) else ""
     return f"batch {subject.number} of {subject.source}{part}, {when}"
@@ -156,6 +158,7 @@ def _listed(same: Mapping[str, Finding], step: int, rank_count: int) -> str:
         batches = "1 batch" if finding.fewest == 1 else f"{finding.fewest} batches"
         what = {
             "before": "the last batch",
+            "round": "the loop's next number",
             "after": f"{batches} of step {step + 1}",
             "weights": "the weights after the next step",
         }

@@ -112,6 +112,16 @@ class Verifier:
                 if self._snapshot is not None:
                     self._record(self._snapshot, subject, taken)
 
+    def counted(self, source: str, number: int, item: int) -> None:
+        """Note the item of a loop over numbers, such as an epoch."""
+        is_wanted = self._snapshot is not None or self._comparison is not None
+        if is_wanted and self._counts[key := f"numbers of {source}"] < MAX_BATCHES:
+            self._counts[key] += 1
+            subject, taken = Subject("round", source, number), _Taken([""], Pending([b"%d" % item]))
+            self._compare(subject, taken)
+            if self._snapshot is not None:
+                self._record(self._snapshot, subject, taken)
+
     def fetched_again(self, source: str, number: int, batch: object) -> None:
         """Note the batch at which a restart has stopped pulling ``source`` forward."""
         self._last.pop(source, None)

@@ -18,6 +18,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from distroml.model.layout.obstacles import NotWarm, Obstacle
+from distroml.runtime.script.inside import log
 from distroml.runtime.script.inside.groups import hooks as group_hooks
 from distroml.runtime.script.inside.groups.detachable.group import DetachableGroup
 from distroml.runtime.script.inside.groups.detachable.link import link
@@ -61,7 +62,12 @@ def _is_wanted() -> bool:
 
 
 def _can_mark_a_loop() -> bool:
-    """Return whether the script's own modules or running functions hold ``distroml``, or a function that marks a loop."""
+    """Return whether the script's own modules or running functions hold ``distroml``, or a function that marks a loop.
+
+    Code with stored marks counts too.
+    """
+    if log.rank().has_stored_marks:
+        return True
     modules = [module for name, module in list(sys.modules.items()) if is_user_code(name)]
     values = [value for module in modules for value in list(globals_of(module).values())]
     for frame in script_frames():
