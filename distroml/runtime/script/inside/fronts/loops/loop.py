@@ -66,8 +66,6 @@ class LoopProfile:
     obstacle: Obstacle | None = None
     """Why a restart could not resume there."""
     trains: bool = False
-    needs_top: bool | None = None
-    """Whether a snapshot between two of its rounds would lack what the top of a round makes, once the ranks know."""
     stepped: set[Path] = dataclasses.field(default_factory=set)
     """The variables that the loop's body changes. Wrappers may read them, such as the meters that they print."""
     observed_items: int = 0

@@ -342,7 +342,7 @@ class Nest:
             self._training.miss(self._step, obstacle)
         elif loop.is_epochs and self._names_objects_inside:
             self._training.count(self._step)  # a restart would not know them yet
-        elif loop.is_epochs and not is_due and self._needs_top_of_epoch(loop, profile):
+        elif loop.is_epochs and not is_due and self._needs_top_of_epoch(loop):
             self._training.count(self._step)
         elif is_step:
             self._training.after(self._step, position, is_due=is_due)
@@ -356,20 +356,19 @@ class Nest:
             self._warm.why_not_back = dry.why_not_back([loops[0], *self._others(loops)])
             self._warm.stepped()
 
-    def _needs_top_of_epoch(self, loop: Loop, profile: LoopProfile) -> bool:
+    def _needs_top_of_epoch(self, loop: Loop) -> bool:
         """Return whether a restart could not resume between two epochs, since the code at their top makes a part of the state."""
-        if profile.needs_top is None:
-            has_inner = any(self._profiles[lines].trains for lines in loop.arrivals)
-            start, variables = loop.start, self._objects.variables
-            own = has_inner and start is not None and not variables.can_skip_from(start)
-            profile.needs_top = self._training.holds_for_any(own)
-        return profile.needs_top
+        has_inner = any(self._profiles[lines].trains for lines in loop.arrivals)
+        start, variables = loop.start, self._objects.variables
+        own = has_inner and start is not None and not variables.can_skip_from(start)
+        return self._training.holds_for_any(own)
 
     def _fetch(self, loop: Loop, profile: LoopProfile) -> Any:
         variables, cursor = self._objects.variables, loop.cursor
         is_followed = self._fast_forward is None
         if is_followed and loop.start is None:
-            loop.start = variables.mark()
+            is_at_top = bool(loop.outer) and self.updates.count == loop.outer[-1].round_began_after
+            loop.start = variables.mark(ends_top=is_at_top and loop.outer[-1].is_epochs)
         expected = cursor.next_number
         item = cursor.fetch(is_checked=loop.is_epochs)
         if item is END:

@@ -219,9 +219,11 @@ def _iterators(variables: dict[str, Any]) -> Iterator[tuple[str, object, object]
         is_code = issubclass(type(value), (type, type(sys)))
         members = () if is_code else _attributes(value).items()
         for path, held in ((name, value), *((f"{name}.{key}", part) for key, part in members)):
-            if hasattr(type(held), "__next__") and not hasattr(type(held), "write"):
-                if not (type(held) is GeneratorType and held.gi_running):  # it is the loop itself
-                    yield path, held, None if held is value else value
+            is_the_loop = type(held) is GeneratorType and held.gi_running
+            if hasattr(type(held), "__next__") and not (
+                is_the_loop or hasattr(type(held), "write")
+            ):
+                yield path, held, None if held is value else value
 
 
 def _is_of_loader(iterator: object) -> bool:

@@ -146,7 +146,7 @@ MEMORY = _feature(
     observes="file-events GzipFile.__init__ gzip.open",
     steers="""
         optimizer-step gradient-hooks stop-signals builtins.enumerate sys.stdout torch.autograd.backward
-        *.__iter__ *.set_epoch DataLoader._index_sampler DataLoader.check_worker_number_rationality
+        *.__iter__ *.set_epoch DataLoader._get_iterator DataLoader._index_sampler DataLoader.check_worker_number_rationality
         _BaseDataLoaderIter.__next__ _MapDatasetFetcher.fetch *Graph.capture_begin
         accelerate.data_loader.broadcast DataLoaderDispatcher.slice_fn DataLoaderDispatcher._fetch_batches
         torch.distributed.distributed_c10d._new_process_group_helper torch.distributed.distributed_c10d.*_timeout

@@ -8,6 +8,7 @@ import sys
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
+from types import GeneratorType
 from typing import Any, Protocol
 
 import torch
@@ -44,6 +45,7 @@ class Readers(Protocol):
     def trackers(self) -> list[Batches]: ...
     def mover_of(self, iterator: object) -> object | None: ...
     def can_restore(self, iterator: object) -> bool: ...
+    def held(self, variables: Variables) -> dict[Path, object]: ...
     def saved(self, iterator: Any, variables: Variables) -> Any: ...
     def restored(self, path: Path, saved: Any, variables: Variables) -> object: ...
 
@@ -132,7 +134,8 @@ class ScriptObjects:
     def state_dict(self) -> dict[str, Any]:
         log.at_risk("hooks", self.hooks.change())
         self.variables.scan(is_thorough=True)
-        readers, held = self._readers, self.variables.iterators()
+        readers = self._readers
+        held = readers.held(self.variables) if readers else {}
         return {
             "held": {
                 path: readers.saved(value, self.variables)
@@ -195,6 +198,8 @@ class ScriptObjects:
 
     def _is_replayed(self, value: object) -> bool:
         """Return whether a restart brings an iterator to its position. It cannot if an earlier loop has read it too."""
+        if type(value) is GeneratorType and value.gi_running:  # the loop itself is in it
+            return True
         if self._readers is None or (loop := self._readers.mover_of(value)) is None:
             return False
         if issubclass(type(value), Proxy):  # a pass over a loader can go to any position

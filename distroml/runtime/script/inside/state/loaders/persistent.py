@@ -19,6 +19,7 @@ from distroml.runtime.script.inside.state.capture.randomness import Randomness
 from distroml.runtime.script.inside.state.loaders.batches import Batches, has_persistent_workers
 from distroml.runtime.script.inside.state.loaders.tracking import (
     has_own_iter,
+    keeps_iterator,
     track,
     unwrapped,
     why_not_trackable,
@@ -93,4 +94,4 @@ class PersistentLoaders:
 
 
 def _keeps_state(loader: object) -> bool:
-    return has_persistent_workers(loader) or has_own_iter(loader)
+    return has_persistent_workers(loader) or (has_own_iter(loader) and not keeps_iterator(loader))

@@ -23,6 +23,7 @@ _tracked: weakref.WeakValueDictionary[int, Batches] = weakref.WeakValueDictionar
 """The tracker of each loader, keyed by ``id`` because the loader's class may define equality."""
 begins_pass: Callable[[Any], Iterator[Any] | None] | None = None
 """The function that ``intercept`` has set."""
+_tracks_kept_iterators = False
 
 
 def intercept(begin: Callable[[Any], Iterator[Any] | None]) -> None:
@@ -33,6 +34,31 @@ def intercept(begin: Callable[[Any], Iterator[Any] | None]) -> None:
         _patch_iter(kind)
         kinds += kind.__subclasses__()
     _patch_later_classes()
+
+
+def intercept_kept_iterators() -> None:
+    """Track the iterator inside each loader that ``keeps_iterator``, and not the passes that it serves from that."""
+    global _tracks_kept_iterators
+    _tracks_kept_iterators = True
+    _patch_maker()
+
+
+def keeps_iterator(loader: object) -> bool:
+    """Return whether a loader's tracker is to follow one endless iterator of torch's, which can skip by index."""
+    if not (_tracks_kept_iterators and issubclass(type(loader), DataLoader)):
+        return False
+    if (batches := _batches_of(loader)) is not None:
+        return isinstance(batches, IndexedBatches) and has_own_iter(loader)
+    if begins_pass is None:  # a framework tracks its loaders' passes
+        return False
+    attributes, maker = vars(loader), getattr(type(loader), MAKE_ITERATOR)
+    sampler = attributes.get("batch_sampler")
+    sampler = attributes.get("sampler") if sampler is None else sampler
+    is_indexed = not isinstance(attributes.get("dataset"), IterableDataset)
+    is_torchs = maker is getattr(DataLoader, MAKE_ITERATOR) and not attributes.get(
+        "persistent_workers"
+    )
+    return is_indexed and is_torchs and has_own_iter(loader) and not hasattr(sampler, "__len__")
 
 
 def stop_intercepting() -> None:
@@ -64,11 +90,13 @@ def track(loader: Any, name: str, ahead: int = 0) -> Batches:
     inner = unwrapped(loader)
     if (batches := _batches_of(inner)) is None:
         is_stream = has_own_iter(inner) or isinstance(inner.dataset, IterableDataset)
-        tracker_type = StreamBatches if is_stream else IndexedBatches
         _patch_sampler()
-        batches = _tracked[id(inner)] = tracker_type(
-            inner, name, _patch_iter(cast(Any, type(inner)))
-        )
+        if keeps_iterator(inner):
+            batches = IndexedBatches(inner, name, _patch_maker())
+        else:
+            tracker_type = StreamBatches if is_stream else IndexedBatches
+            batches = tracker_type(inner, name, _patch_iter(cast(Any, type(inner))))
+        _tracked[id(inner)] = batches
     batches.name, batches.ahead = name, max(ahead, batches.ahead)
     return batches
 
@@ -105,7 +133,7 @@ def _patch_iter(kind: Any) -> Callable[[Any], Iterator[Any]]:
 
     def iterate(plain: Callable[[Any], Iterator[Any]], loader: object) -> Iterator[Any]:
         # A subclass comes here through super(), and has been intercepted already.
-        if type(loader) is not kind:
+        if type(loader) is not kind or keeps_iterator(loader):
             return plain(loader)
         if begins_pass is not None and (iterator := begins_pass(loader)) is not None:
             return iterator
@@ -113,6 +141,19 @@ def _patch_iter(kind: Any) -> Callable[[Any], Iterator[Any]]:
         return plain(loader) if batches is None else batches.iterate()
 
     MEMORY.steer(kind, "__iter__", iterate)
+    return own
+
+
+@functools.cache
+def _patch_maker() -> Callable[[Any], Iterator[Any]]:
+    """Patch the method that makes torch's iterator to go through trackers, and return the original."""
+    own: Callable[[Any], Iterator[Any]] = getattr(DataLoader, MAKE_ITERATOR)
+
+    def make(plain: Callable[[Any], Iterator[Any]], loader: object) -> Iterator[Any]:
+        iterator = begins_pass(loader) if begins_pass and keeps_iterator(loader) else None
+        return plain(loader) if iterator is None else iterator
+
+    MEMORY.steer(DataLoader, MAKE_ITERATOR, make)
     return own
 
 

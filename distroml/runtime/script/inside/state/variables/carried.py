@@ -148,9 +148,9 @@ class Variables:
             "clock_s": self._clock_s,
         }
 
-    def mark(self) -> Mark:
-        """Return the present values of the small variables."""
-        self._scan(self._origin)
+    def mark(self, *, ends_top: bool = False) -> Mark:
+        """Return the present values of the small variables. It ``ends_top`` if only the top of a round has run since the last."""
+        self._scan(self._origin, ends_top=ends_top)
         return tuple(self._watch.table.flush().parts)
 
     def changed_since(self, mark: Mark) -> set[Path]:
@@ -161,12 +161,16 @@ class Variables:
 
     def can_skip_from(self, mark: Mark) -> bool:
         """Return whether a process that has the variables of ``mark`` could get the present ones without running the script."""
-        before, now = _entries_at(mark), _entries_at(self.mark())
-        return all(
-            path in before and before[path].digest == entry.digest
-            for path, entry in now.items()
-            if entry.obstacle and entry.origin == "setup"
-        )
+        before = _entries_at(mark)
+
+        def is_enough() -> bool:
+            return all(
+                path in before and before[path].digest == entry.digest
+                for path, entry in self._watch.table.entries.items()
+                if entry.obstacle and entry.origin == "setup"
+            )
+
+        return is_enough() or (self._scan(self._origin) is not None and is_enough())
 
     def path_of(self, value: object) -> Path | None:
         """Return where the last scan has found an object, if it has."""

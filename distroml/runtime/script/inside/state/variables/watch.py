@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import weakref
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -103,6 +104,9 @@ class Watch:
         self._keys: dict[Path, list[members.Key]] = {}
         self._costs_us: list[float] = []
         self._initial_bytes = 0
+        self._is_plain = is_plain
+        self._made_at_top: dict[Path, tuple[Path, Callable[[], object]]] = {}
+        """The values that cannot be copied and that the top of a later round has made, each with the new object that has it."""
 
     def scan(
         self,
@@ -111,10 +115,12 @@ class Watch:
         *,
         is_thorough: bool = False,
         begins_epoch: bool = False,
+        ends_top: bool = False,
     ) -> Found:
         """Scan the variables reachable from ``roots``, update the table, and return the search result.
 
-        ``origin_of`` returns the phase, such as setup or training, to which a variable's change is attributed.
+        ``origin_of`` returns the phase, such as setup or training, to which a variable's change is attributed. A scan
+        ``ends_top`` if only the top of a round has run since the last one, which a restart would run again.
         """
         old_homes = self.search.homes
         found = self.search.run(roots)
@@ -141,8 +147,13 @@ class Watch:
             entry = self._describe(variable, watched, origin, found, scan)
             last = self.table.entries.get(path)
             if entry and not (last and last.digest == entry.digest and last.form == entry.form):
-                self._record(variable, watched, self._dated(entry, variable, old_homes), found)
+                entry = self._dated(entry, variable, old_homes)
+                if ends_top and entry.obstacle:
+                    entry = self._dated_at_top(entry, variable, old_homes, found)
+                self._record(variable, watched, entry, found)
         self._drop_vanished(found)
+        if ends_top:
+            self._note_leftovers(old_homes)
         return found
 
     def root_names(self) -> set[members.Key]:
@@ -186,7 +197,8 @@ class Watch:
         elif path not in found.owners and self.can_restore(value):
             entry = Entry("alias", origin, ITERATOR)
         elif path in found.owners:
-            shell = encode_shell(value, scan.refer)
+            is_plain = info_of(type(value)).kind == "library" and self._is_plain(value)
+            shell = encode_shell(value, scan.refer, is_plain=is_plain)
             entry = Entry("shell", origin, shell.digest(), [shell.data], obstacle_of(shell))
         if entry is None:
             entry = self._read(variable, watched, origin, scan)
@@ -243,6 +255,46 @@ class Watch:
                 return entry._replace(origin=initial.origin if earlier == path else "setup")
         return entry
 
+    def _dated_at_top(
+        self, entry: Entry, variable: Variable, old_homes: dict[int, Path], found: Found
+    ) -> Entry:
+        """Return the entry of a value that cannot be copied, given that the top of a round has changed it.
+
+        A restart makes a new object again, such as a progress bar. It cannot repeat what an older one has computed, as a
+        simulator does, since that depends on all earlier rounds or on the clock.
+        """
+        path, value = variable.path, variable.value
+        holders = [(path[:end], found.owners.get(path[:end])) for end in range(2, len(path))]
+        for home, holder in (*holders, (path, value)):
+            is_own = holder is not value or not variable.in_library
+            if is_own and id(holder) not in old_homes and info_of(type(holder)).base is not tuple:
+                if entry.origin == "training":
+                    self._made_at_top[path] = home, _weakly(holder)
+                    return entry._replace(origin="setup")
+                return entry
+        is_computed = type(value) is float or info_of(type(value)).kind == "array"
+        if (
+            variable.in_library
+            and is_computed
+            and path in self.table.entries
+            and entry.origin == "setup"
+        ):
+            return entry._replace(origin="training")
+        return entry
+
+    def _note_leftovers(self, old_homes: dict[int, Path]) -> None:
+        """Report what the top of an earlier round has made, and this one has not made again. A restart would lack it."""
+        for path, (home, reference) in [*self._made_at_top.items()]:
+            holder = reference()
+            if path not in self.table.entries or not self.table.entries[path].obstacle:
+                del self._made_at_top[path]
+            elif (
+                holder is not None
+                and old_homes.get(id(holder)) == self.search.homes.get(id(holder)) == home
+            ):
+                self.risks[path] = self.table.entries[path].obstacle
+                del self._made_at_top[path]
+
     def _record(self, variable: Variable, watched: _Watched, entry: Entry, found: Found) -> None:
         path, is_initial = variable.path, entry.origin != "training"
         self._drop_log_and_risk(path)
@@ -296,6 +348,7 @@ class Watch:
     def _drop(self, path: Path) -> None:
         self._drop_log_and_risk(path)
         self._watched.pop(path, None)
+        self._made_at_top.pop(path, None)
         self.table.remove(path)
         self._entering.forget(path)
 
@@ -328,6 +381,13 @@ def state_of(value: Any) -> object:
         return value.state_dict()
     except Exception:
         return value
+
+
+def _weakly(value: object) -> Callable[[], object]:
+    try:
+        return weakref.ref(value)
+    except TypeError:
+        return lambda: None
 
 
 def _without_secrets(log: ByteLog) -> ByteLog:

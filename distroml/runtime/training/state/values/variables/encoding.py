@@ -77,10 +77,14 @@ def encode(value: object, refer: Refer = lambda value: None) -> Encoded:
     return encoder.finish(encoder.node(value, MAX_DEPTH))
 
 
-def encode_shell(value: object, refer: Refer) -> Encoded:
-    """Encode an object without the values of its members: its class, and its keys or its length."""
+def encode_shell(value: object, refer: Refer, *, is_plain: bool = False) -> Encoded:
+    """Encode an object without the values of its members: its class, and its keys or its length.
+
+    Args:
+        is_plain: it is a library's object, whose attributes are all of its state.
+    """
     encoder = _Encoder(refer)
-    return encoder.finish(encoder.shell(value))
+    return encoder.finish(encoder.shell(value, is_plain=is_plain))
 
 
 def encode_empty(container: object, refer: Refer) -> Encoded:
@@ -132,7 +136,7 @@ class _Encoder:
         self._seen[id(value)] = number, value
         return "first", number, self._contents(value, depth - 1)
 
-    def shell(self, value: Any) -> object:
+    def shell(self, value: Any, *, is_plain: bool) -> object:
         info = info_of(type(value))
         if info.kind == "container":
             is_mapping = info.base in members.MAPPINGS
@@ -142,7 +146,7 @@ class _Encoder:
             return "method", ("named", "builtins", "id"), 0
         if info.kind == "function":
             return self._function(value)
-        if not can_be_made(type(value)):
+        if not can_be_made(type(value), is_plain=is_plain):
             return self._opaque(value)
         if not info.is_layer:
             return "record", self._scope(type(value)), {}
@@ -292,10 +296,10 @@ class _Encoder:
         return "opaque", name, native.outline(value)
 
 
-def can_be_made(cls: type) -> bool:
+def can_be_made(cls: type, *, is_plain: bool = False) -> bool:
     """Return whether an instance of ``cls`` can be rebuilt by copying its attributes into an empty instance."""
     info = info_of(cls)
-    if info.kind != "record" or info.only or "__del__" in info.defines:
+    if (info.kind != "record" and not is_plain) or info.only or "__del__" in info.defines:
         return False
     if "datasets.IterableDataset" in info.ancestors:  # its attributes are its position in files
         return False

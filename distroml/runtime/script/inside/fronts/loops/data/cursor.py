@@ -132,9 +132,10 @@ class Cursor:
             return place.line == self.line
         return edit.current.is_same_line(self._file, place.line, self.line)
 
-    def parts(self) -> dict[int, object]:
-        """Return the iterators that reaching the position moves, by id."""
-        return wrappers.parts_of(self.iterable, self._iterator)
+    def moves(self, iterator: object) -> bool:
+        """Return whether reaching the position moves ``iterator``."""
+        is_source = any(source.reads(iterator) for source in self._sources.values())
+        return is_source or id(iterator) in wrappers.parts_of(self.iterable, self._iterator)
 
     def fetch(self, *, is_checked: bool = False) -> Any:
         """Return the next item, or ``END``. Take its checksum if it ``is_checked``."""

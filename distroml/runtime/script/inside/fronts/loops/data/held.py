@@ -48,8 +48,9 @@ def restored(path: Path, lost: SavedPass, variables: Variables) -> object:
     Raises:
         NotRepeatable: this process lacks the loader, or that cannot reach the position.
     """
-    own = variables.value_at(path)
     loader = variables.value_at(lost.loader) if lost.loader else None
+    is_kept = loader is not None and path[:-1] == lost.loader  # its attributes are no variables
+    own = vars(loader).get(str(path[-1])) if is_kept else variables.value_at(path)
     if type(own) is Pass and loader is None:
         loader = own.tracker.loader()
     if type(own) is not Pass or own.tracker.loader() is not loader:
@@ -57,6 +58,8 @@ def restored(path: Path, lost: SavedPass, variables: Variables) -> object:
             return iter(())
         if loader is None or (own := passes.unopened(loader)) is None:
             raise NotRepeatable(NotResumed.MISSING_LOADER(variable=spelled(path)))
+    if is_kept:
+        vars(loader)[str(path[-1])] = own
     own.is_held = True
     if lost.position is None:
         own.end()

@@ -119,6 +119,17 @@ def held_trackers() -> list[Batches]:
     return [one.tracker for one in list(_current.values()) if one.is_held and not one.has_ended]
 
 
+def kept_by_loaders() -> list[tuple[object, str, Pass]]:
+    """Return each loader that has its current pass in an attribute, with that attribute's name and the pass."""
+    loaders = ((one.tracker.loader(), one) for one in list(_current.values()))
+    return [
+        (loader, name, one)
+        for loader, one in loaders
+        for name, value in vars(loader).items()
+        if value is one
+    ]
+
+
 def unopened(loader: Any) -> Pass | None:
     """Return a pass that has yet to be opened or moved, or None if the loader cannot be tracked."""
     if tracking.why_not_trackable(loader):

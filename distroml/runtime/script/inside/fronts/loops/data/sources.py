@@ -47,8 +47,8 @@ class SavedSource(NamedTuple):
     now: Any
     """The tracker's state, or None if the batches are to be read again."""
     length: int | None
-    is_continued: bool = False
-    """Whether the first pass had begun before the loop, so that ``opening`` lies within it."""
+    offset: int = 0
+    """The number of batches that earlier loops or steps had taken from the first pass. ``opening`` is after them."""
 
 
 class Source:
@@ -61,15 +61,15 @@ class Source:
         self.length: int | None = None
         with suppress(Exception):  # the script's sampler may raise anything
             self.length = length_of(self.tracker.loader())
-        self._is_continued = first.is_claimed or (first.is_held and first.count > 0)
+        self._offset = first.count if first.is_claimed or first.is_held else 0
         self.is_steady = True
         self.is_passed_on = True
         """Whether the items contain the loader's own batches, so that no wrapper computes anything from them."""
         self._opening, self._pass = first.opening, first
-        if self._is_continued:
+        if self._offset:
             self._opening = pickling.dumps(self.tracker.state_dict()) if first.is_current else b""
         self._earlier: list[int] = []
-        self._total = self._items = self._held = self._rate = 0
+        self._total, self._items, self._held, self._rate = self._offset, 0, 0, 0
         self._probes: list[tuple[int, weakref.ref[Any]]] = []
         self._retained = 0
         self._is_released = False
@@ -78,6 +78,8 @@ class Source:
         self._array: object = None
         self._saved: SavedSource | None = None
         self._is_placed = False
+        self._is_moved = False
+        """Whether the first pass must go to another place than its beginning, in a replay."""
 
     def read(self, current: Pass) -> Any:
         """Return the next batch of a pass over this source's loader."""
@@ -93,6 +95,9 @@ class Source:
         if self._saved is None and not self._is_direct:
             self._draws.append(self._generators.read())
         return self._batch
+
+    def reads(self, iterator: object) -> bool:
+        return iterator is self._pass
 
     def note(self, item: object, number: int) -> None:
         """Observe what the wrappers have done to yield the loop's item with this ``number``, counted from 1."""
@@ -115,7 +120,7 @@ class Source:
     def can_skip(self) -> bool:
         """Return whether the wrappers would be in the same state now, whatever the earlier batches had been."""
         is_covered = not self._earlier or self._pass.count >= self._held
-        return not self._is_continued and self.is_steady and is_covered and self._is_released
+        return self.is_steady and is_covered and self._is_released
 
     def saved(self, *, skips: bool) -> SavedSource:
         """Return the position, with or without the means to skip to it.
@@ -128,12 +133,15 @@ class Source:
         now = self.tracker.state_dict() if skips else None
         draws = list(self._draws)[-self._held :] if skips and not self._is_direct else []
         return SavedSource(
-            self._opening, self._earlier, self._held, draws, now, self.length, self._is_continued
+            self._opening, self._earlier, self._held, draws, now, self.length, self._offset
         )
 
     def replay(self, saved: SavedSource) -> None:
         """Make the following reads lead to the ``saved`` position."""
-        self._saved, self._opening, self._is_continued = saved, saved.opening, saved.is_continued
+        self._saved, self._opening = saved, saved.opening
+        if saved.offset or self._offset:
+            self._total = self._offset = self._pass.count = saved.offset
+            self._is_moved = True
         self._draws.extend(saved.draws)
         self.tracker.ahead, self._is_released = min(saved.held, MAX_HELD), saved.now is not None
 
@@ -148,7 +156,7 @@ class Source:
     def _place(self, current: Pass, saved: SavedSource) -> None:
         number, done = len(self._earlier), current.count
         if saved.now is None:
-            if number == 0 and saved.is_continued:
+            if number == 0 and self._is_moved:
                 current.move_to(pickling.loads(saved.opening))
             elif number == 0:
                 rest, _ = self.tracker.continued(pickling.loads(saved.opening))

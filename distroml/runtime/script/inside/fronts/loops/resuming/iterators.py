@@ -37,13 +37,21 @@ class Iterators:
 
     def mover_of(self, iterator: object) -> object | None:
         """Return the marked loop that a restart would pull ``iterator`` forward with, if any."""
-        return next((loop for loop in self._running() if id(iterator) in loop.cursor.parts()), None)
+        return next((loop for loop in self._running() if loop.cursor.moves(iterator)), None)
 
     def can_restore(self, iterator: object) -> bool:
         """Return whether ``saved`` can describe a variable's value."""
         if held.can_save(iterator):
             return self.mover_of(iterator) is None
         return type(iterator).__module__.startswith("distroml.") and bool(self._late(iterator))
+
+    def held(self, variables: Variables) -> dict[Path, object]:
+        """Return the iterators that ``saved`` is to describe: those in variables, and those that loaders keep."""
+        found = variables.iterators()
+        for loader, name, current in passes.kept_by_loaders():
+            if (path := variables.path_of(loader)) and self.mover_of(current) is None:
+                found[(*path, name)] = current
+        return found
 
     def saved(self, iterator: Any, variables: Variables) -> SavedPass | int:
         """Return the position of a pass, or the line of a marked iterator, whose position is among those of the loops."""

@@ -145,8 +145,10 @@ def _count_as_script(packages: frozenset[str]) -> None:
 def _watch_loaders(_: object) -> None:
     """Track loaders from their first pass, which the script may begin long before its loop."""
     from distroml.runtime.script.inside.fronts.loops.data import passes
+    from distroml.runtime.script.inside.state.loaders import tracking
 
     passes.watch_early()
+    tracking.intercept_kept_iterators()
 
 
 def _may_have_other_code() -> bool:
