@@ -158,7 +158,7 @@ UNDO = _feature(
     "Takes the run's own files back to the memory snapshot from which it resumes.",
     needs="memory",
     observes="os.close",
-    steers="file-events file-objects os.listdir os.scandir",
+    steers="file-events file-objects os.access os.listdir os.lstat os.scandir os.stat",
 )
 REHEARSAL = _feature(
     "rehearsal",

@@ -86,7 +86,24 @@ class OpenFiles:
             )
 
     def follow_moved(self) -> None:
-        """Lead the script's ``open`` from what is in ``moved`` to the path that it has now."""
+        """Lead the script's ``open`` and ``os.stat`` from what is in ``moved`` to the path that it has now.
+
+        The two must agree, or a script would begin anew a log that it has not found. A folder is not found, so that the
+        script makes it, and so gets a link that native code follows too.
+        """
+
+        def look_up(call: Callable[..., Any], /, path: Any, *more: Any, **named: Any) -> Any:
+            try:
+                return call(path, *more, **named)
+            except FileNotFoundError:
+                if callers.is_own_work() or named.get("dir_fd") is not None:
+                    raise
+                with callers.Unseen():
+                    real = self.in_moved(path)
+                    old = moved_path(real, self.moved)
+                    if not real or _stays(real, self.moved) or not os.path.isfile(old):
+                        raise
+            return call(old, *more, **named)
 
         def redirect(event: Event) -> None:
             path = self.in_moved(event.path) if event.mode and self.moved else ""
@@ -94,6 +111,7 @@ class OpenFiles:
                 event.instead = event.path = moved_path(path, self.moved)
 
         if self._redirection is None:
+            UNDO.steer(os, "stat", look_up)
             self._redirection = events.subscribe(
                 UNDO, [events.READ, events.WRITE], redirect, steers=True, is_first=True
             )

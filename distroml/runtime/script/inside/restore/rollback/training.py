@@ -429,8 +429,6 @@ class Training:
         self.count(completed)
         report(obstacle)
         self._note_outdated(is_outdated=True)
-        if self._files:
-            self._files.miss()
 
     def count(self, completed: int) -> None:
         """Report a step without taking a snapshot."""

@@ -101,7 +101,8 @@ class Files:
         self._recorder, self._agree = recorder, agree
         self._logs = RankLogs(recorder)
         self._interval = self._taken = 0
-        """The numbers of the last attempt at a snapshot, and of the last one that was taken."""
+        """The numbers of the present interval, and of the last snapshot that this process has taken."""
+        self._has_resumed = False
         self._records, self._done = Records(recorder), list[Done]()
         self._trained_ns, self._settled = time.time_ns(), 0
 
@@ -139,18 +140,20 @@ class Files:
         )
 
     def after_snapshot(self, *, is_taken: bool, follows_failure: bool) -> None:
-        """Free what only older snapshots need. The one before this one serves until this one is replicated."""
-        if not is_taken:
-            self.miss()
-            return
-        if not follows_failure:
-            self._recorder.log.discard_before(self._taken)
-        self._recorder.log.seal()
-        self._taken = self._interval
+        """Free what only older snapshots need. The one before this one serves until this one is replicated.
 
-    def miss(self) -> None:
-        """Free the old versions of files, which would pile up while no snapshot is taken."""
-        self._recorder.log.discard_before(self._interval + 1)
+        If none was taken, a failure still goes back to the last one, so its interval goes on.
+        """
+        log = self._recorder.log
+        if is_taken:
+            if not follows_failure:
+                log.discard_before(self._taken)
+            log.seal()
+            self._taken = self._interval
+        elif not (self._taken or self._has_resumed):
+            self.stop()
+        elif log.prolong_last_interval():
+            self._interval -= 1
 
     def stepped(self, step: int) -> None:
         self._recorder.log.stepped(step)
@@ -165,7 +168,7 @@ class Files:
     def stop(self) -> None:
         """Record no more, since no snapshot will be used."""
         self._recorder.begin_interval(None)
-        self.miss()
+        self._recorder.log.discard_before(self._interval + 1)
 
     def go_on(self) -> None:
         """Leave the files as they are, since the script goes on without a snapshot."""
@@ -247,6 +250,10 @@ class Files:
             )
             news = {path for path in unchanged & _rewritten(undo) if start.has_news_for(path)}
             warnings += self._undo(undo, facts, cutter, news)
+            if _has_removed_in_setup(undo):  # what a new path stands for may be back only now
+                undo.look()
+                later, also_merged = self._merge_folders(start, undo, facts, trained)
+                moved, merged = later | moved, merged | also_merged
             warnings += self._undo_abandoned_setups() if is_kept else []
             tops = {new: old for new, old in moved.items() if _is_renamed(new, old)}
             tops = self._agree(tops, union)
@@ -352,7 +359,7 @@ class Files:
     def _go_on_from(self, saved: Saved, step: int, changed: set[str]) -> None:
         """Remember what the snapshot remembered, and let the script repeat the steps whose files have stayed."""
         recorder, log = self._recorder, self._recorder.log
-        self._done = list(saved.done)
+        self._done, self._has_resumed = list(saved.done), True
         recorder.calls.repeats = repeats.Repeats(
             [
                 *((path, at, versions.decoded(left)) for path, at, left in saved.done),
@@ -501,6 +508,10 @@ def _rewritten(undo: Rollback) -> set[str]:
         if undo.scene.now[path] and kinds[-1:] == [segments.WRITTEN]:
             found.add(path)
     return found
+
+
+def _has_removed_in_setup(undo: Rollback) -> bool:
+    return any(entry.is_setup and entry.change.kind == segments.REMOVED for entry in undo.entries)
 
 
 def _oldest_generation(saved: Saved, run: str) -> int:

@@ -80,7 +80,10 @@ class Start:
             while file_time_ns() <= ended_ns:  # or this step's files seem to be the next one's
                 time.sleep(0.001)
             files.stepped(step + 1)
-            if (step + 1) % self._run.every == 0:
+            if step + 1 in self._run.failing:
+                files.capture()
+                files.after_snapshot(is_taken=False, follows_failure=False)
+            elif (step + 1) % self._run.every == 0:
                 self._take(files, step + 1)
 
     def _take(self, files, step):
@@ -110,6 +113,8 @@ class Run:
         self.node, self.snapshot = self.directory, self.directory / "snapshot"
         self._output, self._has_failed = self.directory / "output", False
         self.state, self.places, self.changed = place / "state", Places(), ()
+        self.failing = ()
+        """The steps after which a snapshot is tried in vain."""
         self.folder.mkdir(parents=True, exist_ok=True)
         self.program.mkdir(parents=True)
 

@@ -148,6 +148,40 @@ def saves_its_initial_weights(start):
             os.remove("out/initial.pt")
 
 
+def archives_its_folder(start):
+    if os.path.exists("out/first"):
+        shutil.move("out/first", f"out/first_archived_2027010{start.generation}")
+    os.makedirs("out/first/models")
+    Path("out/first/options.yml").write_text(100 * "x")
+    logger = logger_in(f"out/first/train_2027010{start.generation}.log")
+    logger.warning("begun")
+    for step in start.steps(STEPS):
+        logger.warning(step)
+        append("out/first/losses.csv", step)
+        save(start, f"out/first/models/{step}.pt", step)
+
+
+def clears_its_folder(start):
+    shutil.rmtree("out", ignore_errors=True)
+    os.mkdir("out")
+    logger = logger_in(f"out/2027010{start.generation}.log")
+    for step in start.steps(STEPS):
+        logger.warning(step)
+        save(start, f"out/{step}.pt", step)
+
+
+def numbers_all_folders_but_the_first(start):
+    own, names = start.variables, (f"runs/train{number or ''}" for number in (0, 2, 3, 4, 5))
+    own.folder = folder = next(name for name in names if not os.path.exists(name))
+    os.makedirs(f"{folder}/weights")
+    Path(folder, "args.yaml").write_text(f"folder: {folder}")
+    for step in start.steps(STEPS):
+        table = f"{folder}/results.csv"
+        with open(table, "a" if os.path.exists(table) else "w") as file:
+            print(step, file=file)
+        save(start, f"{own.folder}/weights/last.pt", step)
+
+
 HABITS = [
     empties_its_log,
     keeps_logs_open,
@@ -158,13 +192,16 @@ HABITS = [
     saves_directories_and_loads_them,
     overwrites_and_loads_its_save,
     saves_its_initial_weights,
+    archives_its_folder,
+    clears_its_folder,
+    numbers_all_folders_but_the_first,
 ]
 
 
 @pytest.mark.parametrize("script", HABITS)
 def test_kills_in_a_step_a_setup_and_a_save_leave_no_trace(tmp_path, script):
     expected, run = Run(tmp_path / "calm", script).finish(), Run(tmp_path, script)
-    last = "step 7" if HABITS.index(script) < 3 else "save 7"
+    last = "step 7" if script in HABITS[:3] else "save 7"
     assert run.finish("step 5", "setup", last) == expected
     assert run.warnings == []
 
@@ -183,6 +220,22 @@ def test_a_kill_before_any_file_operation_of_a_restart_is_repaired(tmp_path, scr
             code = run.start()
         assert (code, run.files) == (0, expected), (number, run.said)
     assert number > 20
+
+
+@pytest.mark.parametrize("script", [writes_a_header_if_the_file_is_missing, rotates_and_links])
+def test_files_go_back_to_the_last_snapshot_when_later_ones_fail(tmp_path, script):
+    expected, run = Run(tmp_path / "calm", script).finish(), Run(tmp_path, script)
+    run.failing = range(3, STEPS + 1)
+    assert run.finish("step 6", "step 7") == expected
+    assert run.warnings == []
+
+
+def test_old_versions_do_not_pile_up_while_snapshots_fail(tmp_path):
+    run = Run(tmp_path, overwrites_and_loads_its_save)
+    run.failing = range(3, STEPS + 1)
+    assert run.start("step 7") == KILLED
+    saves = [path for path, data in run.files.items() if data and data[:2] == b"PK"]
+    assert sorted(load(run.folder / path) for path in saves) == [1, 6, 7]
 
 
 def test_the_lines_of_another_program_are_never_cut_off(tmp_path):

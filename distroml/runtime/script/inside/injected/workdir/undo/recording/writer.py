@@ -81,12 +81,28 @@ class Writer:
         self._segments: set[Segment] = set()
         self._places: dict[tuple[str, str], str] = {}
         self._last_ns = self._interval_began_ns = self._step_began_ns = 0
+        self._last: tuple[int | None, int, dict[str, Written], int] = None, 0, {}, 0
+        """The number, the count, the files and the beginning of the interval before the present one."""
 
     def begin_interval(self, interval: int | None) -> None:
         with self.lock:
+            self._last = self.interval, self.count, self.written, self._interval_began_ns
             self.interval, self.count, self.written, self._places = interval, 0, {}, {}
             self._interval_began_ns = time.time_ns()
             self._step_began_ns = time.clock_gettime_ns(line.FILE_CLOCK)
+
+    def prolong_last_interval(self) -> bool:
+        """Return to the interval of the snapshot before, if there was one, and return whether there was.
+
+        The limits of one interval then bound what is recorded and held, however many snapshots fail.
+        """
+        with self.lock:
+            interval, count, written, began_ns = self._last
+            if interval:
+                written.update(self.written)
+                self.interval, self.written, self._interval_began_ns = interval, written, began_ns
+                self.count += count
+            return bool(interval)
 
     def stepped(self, step: int) -> None:
         if step != self.step:
