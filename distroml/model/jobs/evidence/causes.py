@@ -137,7 +137,7 @@ CAUSES: Final[dict[CauseCode, Explanation]] = {
         _YES, "a snapshot or a saved state cannot be used, and gives way to an older one"
     ),
     CauseCode.SETUP_REPEATED: Explanation(
-        _YES, "the setup runs once more, to tell your changes from values that differ in every start"
+        _YES, "the setup runs once more, to tell your changes from values that differ in every start, or to get past a guard of its output folder"
     ),
     CauseCode.NO_SAVE_YET: Explanation(
         _YES, "the script got the arguments of --on-restart before its first save, and starts without them"

@@ -29,6 +29,12 @@ STARTS_AGAIN = (
     "the script's setup runs once more, to tell your changes from values that differ in every start"
 )
 """The error of a script that has ended at its loop, before it has loaded its kept state. It counts as no failure."""
+HIDES_FILES = "the script's setup has failed, perhaps on the run's own files, and runs once more with those hidden"
+"""The error of a restarted script that has failed before its loop, and may have a snapshot. It counts as no failure."""
+SHOWS_FILES = (
+    "the script's setup runs once more with the run's own files, since no snapshot can be used"
+)
+"""The error of a script from which those were hidden, and which may need its own saves. It counts as no failure."""
 GIVES_WAY = "The next start uses an older state or the script's own save."
 """The end of the error of a script that could not use its snapshot."""
 STEPS_ASIDE = "its warm process cannot continue, and leaves its place to a new one: "
@@ -47,6 +53,8 @@ _BEGINNINGS: Final = {
     GIVEN_UP: CauseCode.IN_PLACE_FAILED,
     STEPS_ASIDE: CauseCode.WARM_FAILED,
     STARTS_AGAIN: CauseCode.SETUP_REPEATED,
+    HIDES_FILES: CauseCode.SETUP_REPEATED,
+    SHOWS_FILES: CauseCode.SETUP_REPEATED,
     REFUSES: CauseCode.STATE_REFUSED,
     AGAIN: CauseCode.OWN_ERROR_AGAIN,
     NO_SAVE_YET: CauseCode.NO_SAVE_YET,

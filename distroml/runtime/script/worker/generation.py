@@ -20,8 +20,11 @@ from distroml.model.jobs.evidence.causes import CauseCode
 from distroml.model.jobs.evidence.sentences import (
     AGAIN,
     GIVEN_UP,
+    HIDES_FILES,
     HOST_LEAVES,
     NO_SAVE_YET,
+    SHOWS_FILES,
+    STARTS_AGAIN,
     STEPS_ASIDE,
     STORE_OUTDATED,
 )
@@ -44,7 +47,7 @@ from distroml.runtime.control.worker_side.barriers import NotMet
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.control.worker_side.data_waits import WaitMeter
 from distroml.runtime.script.inside import deadline
-from distroml.runtime.script.inside.injected.line import AMONG_SURVIVORS, COMPILED, FROM_MEMORY
+from distroml.runtime.script.inside.injected import line
 from distroml.runtime.script.inside.restore.rollback import notes
 from distroml.runtime.script.worker.calm import Calm, calm_pause_s, may_be_calm
 from distroml.runtime.script.worker.compiled.carrier import Carrier
@@ -63,6 +66,7 @@ from distroml.runtime.script.worker.progress.failure import end_of
 from distroml.runtime.script.worker.progress.native_output import NativeOutput
 from distroml.runtime.script.worker.progress.observer import Observer
 from distroml.runtime.script.worker.progress.resuming import restart_outcome
+from distroml.runtime.script.worker.progress.second_setup import Setup, setup_after
 from distroml.runtime.script.worker.progress.status import Status
 from distroml.runtime.script.worker.progress.tracker import ScriptProgress
 from distroml.runtime.script.worker.spares.handover import Publisher
@@ -93,6 +97,11 @@ class _Stopped(Exception):
     """The rank was asked to shut down gracefully before its script had started."""
 
 
+_STILL_FAILS = (
+    "the setup fails also with the run's own files hidden, so the script cannot reach its snapshot"
+)
+
+
 class Membership:
     """The supervisor of one rank's script during one generation.
 
@@ -114,6 +123,7 @@ class Membership:
         self._publisher: Publisher | None = None
         self._store_suits: bool = before._store_suits if before else True
         self._has_survivors = self._has_warned = self._lacked_save = self._is_from_memory = False
+        self._setup = Setup.ONLY
         self._owes_outcome = join.generation > 1 and join.rank == 0
         """Whether the outcome of this restart still has to be logged."""
         self._said_outcome = ""
@@ -290,9 +300,15 @@ class Membership:
         )
         has_state = manager.launcher.greeting.has_state if manager.launcher else join.has_kept_state
         if self._has_survivors:
-            variables[AMONG_SURVIVORS] = "1"
+            variables[line.AMONG_SURVIVORS] = "1"
         if restart.is_from_memory or (has_state and not self._has_survivors):
-            variables[FROM_MEMORY] = str(join.generation)
+            variables[line.FROM_MEMORY] = str(join.generation)
+        is_from_snapshot = line.FROM_MEMORY in variables and not is_warm
+        self._setup = setup_after(
+            (offer.last_start for offer in offers), is_from_snapshot=is_from_snapshot
+        )
+        if self._setup is Setup.SECOND:
+            variables[line.HIDES_FILES] = "1"
         return script_join, variables | {ADDRESS_VARIABLE: self._relay.address}
 
     def _nodes_with_survivors(self, offers: list[Offer]) -> set[str]:
@@ -408,7 +424,7 @@ class Membership:
             if context.orders.should_stop(self._join.generation):
                 return self._stop_gracefully(program, observer)
             if self._carrier is not None:
-                self._carrier.poll(program.file(COMPILED), program.launch.view.real_path)
+                self._carrier.poll(program.file(line.COMPILED), program.launch.view.real_path)
             activity = Activity(self.progress.stepped_s, observer.busy_s)
             self._manager.maintain_standby(activity)
             if self._publisher and program.can_be_fenced and is_due(program, activity):
@@ -597,6 +613,8 @@ class Membership:
             refusal = self._context.warm.give_up_if_failed(program, exit_code, error)
         if refusal:  # the script is not at fault
             end = replace(end, error=STEPS_ASIDE + str(refusal), code=CauseCode.WARM_FAILED)
+        if exit_code > 0:
+            end = self._plan_next_setup(program, end, error)
         if end.code in (CauseCode.WARM_FAILED, CauseCode.SETUP_REPEATED):
             exit_code, error = 0, ""
         if obstacle := self._survival.kill_if_restart_needed(error):
@@ -607,8 +625,7 @@ class Membership:
             end = replace(end, error=STORE_OUTDATED, code=CauseCode.STORE_OUTDATED)
         self._kill()
         if exit_code > 0:
-            by_itself = not (is_peer_connection_error(end.error) or network_error_in(end.error))
-            by_itself &= not has_lost_child(end)
+            by_itself = _is_by_itself(end)
             is_excused = (
                 obstacle or device_error_in(end.error) or end.code is CauseCode.STATE_UNUSABLE
             )
@@ -629,6 +646,32 @@ class Membership:
         if self._context.orders.should_stop(self._join.generation):
             return self._finish(observer, None, stopped=True)
         return Departure("its script failed", end)
+
+    def _plan_next_setup(self, program: Program, end: ProgramEnd, error: str) -> ProgramEnd:
+        """Note whether the next start's setup is to see the run's own files, and return the end as it is to be reported."""
+        manager = self._manager
+        is_in_setup = program.snapshot_interval is None and self.progress.stepped_s is None
+        has_refused = is_in_setup and end.code is None and _is_by_itself(end)
+        has_refused &= not (device_error_in(end.error) or self._lacks_save(error))
+        if self._setup is Setup.SECOND:
+            is_trial = end.error == STARTS_AGAIN
+            needs_files = has_refused or end.error == SHOWS_FILES
+            manager.last_start = replace(
+                manager.last_start, hides_files=is_trial, needs_files=needs_files
+            )
+            if has_refused:
+                manager.say(_STILL_FAILS)
+        elif self._setup is Setup.FIRST and has_refused and manager.has_own_files():
+            manager.last_start = replace(manager.last_start, hides_files=True)
+            return replace(end, error=HIDES_FILES, code=CauseCode.SETUP_REPEATED)
+        return end
+
+    def _lacks_save(self, error: str) -> bool:
+        """Return whether the script was told to resume, and has failed before its first step for lack of a save."""
+        manager, at_start = self._manager, self.progress.stepped_s is None
+        folder = manager.view.path if manager.view else manager.folder.path
+        may_lack = at_start and manager.was_told_to_resume and not self.progress.saves
+        return may_lack and lacked_save(error, folder)
 
     def _can_go_further_back(self, program: Program) -> bool:
         """Return whether the script restarts from memory, and also has a save of its own."""
@@ -654,16 +697,15 @@ class Membership:
         """
         manager, at_start = self._manager, self.progress.stepped_s is None
         kind = error.partition(":")[0][:MAX_KIND_CHARACTERS]  # the rest may differ each time
-        folder = manager.view.path if manager.view else manager.folder.path
-        may_lack = at_start and manager.was_told_to_resume and not self.progress.saves
         manager.last_start = LastStart(
             error=kind,
             failed_at_start=at_start and kind != manager.last_start.error,
-            lacked_save=may_lack and lacked_save(error, folder),
+            lacked_save=self._lacks_save(error),
             step=self.progress.step,
             is_again=kind == manager.last_start.error
             and self.progress.step <= manager.last_start.step,
             has_raised=True,
+            needs_files=manager.last_start.needs_files,
         )
 
     def _finish(
@@ -723,6 +765,12 @@ class Membership:
             alone=self.progress.alone,
             not_finite_step=self.status.position.not_finite_step,
         )
+
+
+def _is_by_itself(end: ProgramEnd) -> bool:
+    """Return whether a script's error comes neither from a lost peer or child nor from the network."""
+    is_cut_off = is_peer_connection_error(end.error) or network_error_in(end.error)
+    return not (is_cut_off or has_lost_child(end))
 
 
 def _giving_up(obstacle: Obstacle) -> Departure:

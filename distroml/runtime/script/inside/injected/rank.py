@@ -23,6 +23,7 @@ from .line import Line
 from .workdir import events, renames
 from .workdir.boundaries import Boundaries
 from .workdir.resume_option import ResumeOption
+from .workdir.undo.recording.creations import Creations
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -40,6 +41,7 @@ if TYPE_CHECKING:
     from .workdir.distributed.checkpoint_calls import CheckpointCalls
     from .workdir.events import Event
     from .workdir.undo.recorder import Recorder
+    from .workdir.undo.recording.fresh_view import FreshView
     from .workdir.unread_saves import UnreadSaves
 
 MAX_UNTOLD_STEPS = 16
@@ -159,6 +161,8 @@ class Rank:
         self._guard: Guard | None = None
         self._unread: UnreadSaves | None = None
         self._recorder: Recorder | None = None
+        self._creations = Creations()
+        self._fresh_view: FreshView | None = None
         self._watch: Watch | None = None
         self._listing: Listing | None = None
         self._resume_option: ResumeOption | None = None
@@ -284,9 +288,14 @@ class Rank:
         self._boundaries.begin_journal()
         if line.LAUNCHER in os.environ:
             appends.watch(self._line)
+        self._creations.install()
         generation = os.environ.get(line.FROM_MEMORY)
         if generation and table.UNDO.is_on:  # before the next guard, which empties files
-            self._record_changes(int(generation)).begin_setup()
+            (recorder := self._record_changes(int(generation))).begin_setup()
+            if line.HIDES_FILES in os.environ:
+                from .workdir.undo.recording.fresh_view import FreshView
+
+                self._fresh_view = FreshView(recorder)
         if state := os.environ.get(line.STATE_DIR):
             from .workdir.external.state_folder import StateFolder
 
@@ -322,6 +331,7 @@ class Rank:
     def undo_log(self, generation: int) -> Recorder | None:
         """Return the recorder of this process's changes to files, for a script that has come to its loop."""
         os.environ.pop(line.FROM_MEMORY, None)
+        self._show_files()
         if not table.UNDO.is_on:
             return None
         if self._recorder is not None and self._recorder.generation < generation:
@@ -332,12 +342,21 @@ class Rank:
     def has_undo_log(self) -> bool:
         return self._recorder is not None
 
+    def has_hidden_files(self, generation: int) -> bool:
+        """Return whether a generation's setup has not seen the run's own files, so that it has loaded none of its saves."""
+        return self._fresh_view is not None and self._fresh_view.generation == generation
+
+    def _show_files(self) -> None:
+        os.environ.pop(line.HIDES_FILES, None)
+        if self._fresh_view is not None:
+            self._fresh_view.end()
+
     def _record_changes(self, generation: int) -> Recorder:
         from .workdir.undo.recorder import Recorder
 
         folder, is_external = self._boundaries.working_directory(), bool(self._boundaries.external)
         self._recorder = Recorder(
-            os.environ[line.DIRECTORY], folder, generation, is_external=is_external
+            os.environ[line.DIRECTORY], folder, generation, self._creations, is_external=is_external
         )
         self._recorder.changes.before_taking = self._keep_if_unread
         self._recorder.install(self._imports)
@@ -563,6 +582,7 @@ class Rank:
                 launchers.note_rank()
                 if self._recorder is not None and line.FROM_MEMORY in os.environ:
                     self._recorder.trains_in_setup()
+                    self._show_files()
             if self._is_saving:
                 self._is_saving = False
                 self._line.tell("SaveEnds", time.time_ns())

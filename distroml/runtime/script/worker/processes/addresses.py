@@ -40,6 +40,10 @@ class LastStart(Struct, frozen=True, array_like=True):
     """Whether the script failed with the error of the failure before, and at no later step."""
     has_raised: bool = False
     """Whether the script itself caused the end of that generation."""
+    hides_files: bool = False
+    """Whether the next start's setup is not to see the run's own files."""
+    needs_files: bool = False
+    """Whether hiding them has not helped."""
 
 
 class Offer(Struct, frozen=True, array_like=True):

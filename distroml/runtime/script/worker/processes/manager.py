@@ -23,6 +23,7 @@ from distroml.runtime.script.inside.injected.hooks import switches, table
 from distroml.runtime.script.inside.injected.in_place.originals import Originals
 from distroml.runtime.script.inside.injected.workdir.undo import moves, rollback, segments
 from distroml.runtime.script.inside.injected.workdir.undo.aside import Aside
+from distroml.runtime.script.inside.injected.workdir.undo.recording import ownership
 from distroml.runtime.script.inside.restore.rollback.kept.wire import SOCKET_VARIABLE
 from distroml.runtime.script.worker.memory.listener import socket_of
 from distroml.runtime.script.worker.processes import torchrun_env
@@ -177,7 +178,10 @@ class ProcessManager:
             say(f"distroml: {join.gpu_note}")
         self._gpu_note, self.local_rank = join.gpu_note, join.local_rank
         spec, restarts = self._plan.spec, join.generation > 1
-        may_resume = (restarts or spec.continues is not None) and not (joins or is_warm)
+        hides_files = line.HIDES_FILES in late
+        may_resume = (restarts or spec.continues is not None) and not (
+            joins or is_warm or hides_files
+        )
         # A pattern shows by itself whether there is a save, which may lie outside of the folder.
         has_save = self.folder.may_have_saved(lacked_save=lacked_save) or "*" in spec.on_restart
         resumes = may_resume and not lacked_save and has_save
@@ -188,6 +192,8 @@ class ProcessManager:
             self.view.path if self.view else None,
         )
         self.was_told_to_resume = bool(added)
+        if hides_files:
+            self.standby.dismiss("a standby process has seen the files that are to be hidden")
         prepared, how = self._prepared(launch, may_be_warm=joins or is_warm)
         if restarts:
             say(f"distroml: {how}")
@@ -222,10 +228,18 @@ class ProcessManager:
         program, why_cold = self.standby.take(launch)
         return program, f"cold start: {why_cold}" if why_cold else "the standby process takes over"
 
+    def has_own_files(self) -> bool:
+        """Return whether the starts before the present one have left files or folders that are provably the run's own."""
+        folder = os.path.realpath(self.view.path if self.view else self.folder.path)
+        state = self.launch.environment.get(line.STATE_DIR, "") if self.launch else ""
+        owned = ownership.of_run(self._undo_log, folder, state, self._generation)
+        # A job's paths are those of its own mount, which this process does not see.
+        return any(ownership.existing(owned) if self._plan.script_dir else owned.made)
+
     def discard_undo_log(self, rank: int, *, has_failed: bool) -> None:
         """Free the old versions of files that a rank has kept for a resume from memory."""
         for sentence in rollback.end(self._undo_log, rank, has_failed=has_failed):
-            self._say(sentence)
+            self.say(sentence)
 
     def _repair(self, restart: Restart, unfinished: set[str]) -> None:
         """Finish an interrupted rollback, and before a resume from memory, undo an interrupted save."""
@@ -239,21 +253,21 @@ class ProcessManager:
                 run, roots, aside, unfinished, has_failed=has_failed
             )
         for sentence in sentences:
-            self._say(sentence)
+            self.say(sentence)
 
     def _put_back_originals(self) -> None:
         folder, lock = self.folder, os.path.normpath(self._root / "any" / line.ORIGINALS)
         if os.path.isdir(folder.originals):
             aside = self._aside() if isinstance(folder, ExternalFolder) else None
             path = aside.folder if aside else str(folder.path)
-            Originals(path, str(folder.originals), lock, aside).put_back(self._say)
+            Originals(path, str(folder.originals), lock, aside).put_back(self.say)
 
     def _aside(self) -> Aside:
         return Aside(
             self._undo_log, os.path.realpath(self.folder.path), self._generation, is_external=True
         )
 
-    def _say(self, sentence: str) -> None:
+    def say(self, sentence: str) -> None:
         """Name what a recovery has done to the user's files, in the log and on a launcher's terminal."""
         text = sentence.replace(os.path.realpath(self.folder.path) + os.sep, "")
         say(f"distroml: {text}")

@@ -15,7 +15,13 @@ from distroml.runtime.control.messages import Join, WorkerPlan
 from distroml.runtime.control.protocol import FILLED_IN
 from distroml.runtime.datasets.cache.address import variables_of
 from distroml.runtime.script.inside import deadline
-from distroml.runtime.script.inside.injected.line import FROM_MEMORY, IN_PLACE, JOINS, REHEARSES
+from distroml.runtime.script.inside.injected.line import (
+    FROM_MEMORY,
+    HIDES_FILES,
+    IN_PLACE,
+    JOINS,
+    REHEARSES,
+)
 from distroml.spec.gpus import VISIBLE_GPUS
 
 LATE: Final = (
@@ -65,6 +71,7 @@ def inherited(environ: Mapping[str, str], python: str) -> dict[str, str]:
     internal = {
         FILLED_IN,
         FROM_MEMORY,
+        HIDES_FILES,
         IN_PLACE,
         JOINS,
         REHEARSES,

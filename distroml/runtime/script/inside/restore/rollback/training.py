@@ -16,7 +16,7 @@ from typing import Any, Final, NoReturn, TypeVar
 import torch
 
 from distroml.errors import DistroMLError
-from distroml.model.jobs.evidence.sentences import GIVES_WAY, REFUSES, STARTS_AGAIN
+from distroml.model.jobs.evidence.sentences import GIVES_WAY, REFUSES, SHOWS_FILES, STARTS_AGAIN
 from distroml.model.layout.obstacles import NoSnapshot, NotResumed, Obstacle
 from distroml.model.reports import MISCONFIGURED_EXIT
 from distroml.runtime.checkpoint.kept.format import State as KeptState
@@ -301,8 +301,8 @@ class Training:
             self.notes.attempts, self.notes.resumed_step = known.attempts + 1, self.label.step
         if self.label is None and had_any and obstacle:
             self._go_without(obstacle)
-        elif self.label is None and self._files:
-            self._files.go_on()
+        elif self.label is None:
+            self._go_on_from_files()
         self.write_notes()
         self.verifier.recover(self._snapshots.complete, is_kept=self.is_from_store)
         if self.label is not None:
@@ -461,6 +461,8 @@ class Training:
         self.distrust()  # other ranks may still hold a whole snapshot
         self._await_mirror()
         self._snapshots.clear()
+        if self.label is not None and log.rank().has_hidden_files(self.rank_info.generation):
+            self._exit(lambda: None, SHOWS_FILES, is_alone=True)
         if self._files:
             self._files.stop()
         report(obstacle)
@@ -627,6 +629,13 @@ class Training:
         self.say(f"{obstacle}, so the script goes on from its own state")
         log.rank().tell_drill("dropped", obstacle.reason)
         self._snapshots.clear()
+        self._go_on_from_files()
+
+    def _go_on_from_files(self) -> None:
+        """Leave the script to its own saves. If those were hidden from its setup, all ranks start again."""
+        if log.rank().has_hidden_files(self.rank_info.generation):
+            self.write_notes()
+            self._exit(self._peers.barrier, SHOWS_FILES)
         if self._files:
             self._files.go_on()
 

@@ -1,4 +1,4 @@
-"""Logger hooks that let a new rank 0 continue in the same ``version_N`` without duplicate CSV rows."""
+"""Logger hooks that let a new rank 0 continue in the same folder without duplicate CSV rows."""
 
 from __future__ import annotations
 
@@ -32,22 +32,31 @@ def hooks(fabric: str) -> dict[Need, Hook]:
     }
 
 
-def agree_on_versions(trainer: Any) -> None:
-    """Give the CSV and TensorBoard loggers of all ranks the version that rank 0 first chose.
+def agree_on_folders(trainer: Any) -> None:
+    """Give the CSV and TensorBoard loggers of all ranks the version that rank 0 first chose, and a newcomer's its folder too.
 
-    Otherwise each process would derive a version from the folders that exist when it starts.
+    Otherwise each process would derive a version from the folders that exist when it starts, and a folder from the time.
     """
     numbered = [
         logger
         for logger in trainer.loggers
         if is_a(logger, "CSVLogger") or is_a(logger, "TensorBoardLogger")
     ]
-    versions = controller.recovery.decide(
-        [logger.version for logger in numbered] if trainer.is_global_zero else []
+    places = controller.recovery.decide(
+        list(map(_place_of, numbered)) if trainer.is_global_zero else []
     )
-    for logger, version in zip(numbered, versions, strict=True):
-        if logger._version != version:
-            logger._version, logger._experiment = version, None
+    is_newcomer = controller.is_resuming() and controller.recovery.keeps_survivors
+    for logger, place in zip(numbered, places, strict=True):
+        # After a rollback, the new folder is merged into the first one instead.
+        wanted = place if is_newcomer else {"_version": place["_version"]}
+        if any(getattr(logger, name) != value for name, value in wanted.items()):
+            vars(logger).update(wanted, _experiment=None)
+
+
+def _place_of(logger: Any) -> dict[str, Any]:
+    """Return the attributes that say where a logger writes."""
+    folders = {name: vars(logger)[name] for name in _FOLDERS if name in vars(logger)}
+    return {**folders, "_version": logger.version}
 
 
 class Tables:

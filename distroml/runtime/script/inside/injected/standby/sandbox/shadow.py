@@ -66,6 +66,8 @@ class Shadow:
         self._count = count
         self.top, self.files = top, os.path.join(top, "files")
         self._removed = Marks(os.path.join(top, "removed"))
+        self._archived = Marks(os.path.join(top, "archived"))
+        """The new names of real folders."""
 
     @property
     def is_empty(self) -> bool:
@@ -185,6 +187,8 @@ class Shadow:
         self._prepare_parent(source)
         if target.startswith(source + os.sep):
             raise failure(errno.EINVAL)
+        if self.locate(source) == source and stat.S_ISDIR(mode_of(source)):
+            self._archived.add(target)
         for count, _ in enumerate(self._take(source)):
             if count > MAX_RENAMED:
                 raise CannotDivert(obstacle("large-folder", path=source))
@@ -193,9 +197,14 @@ class Shadow:
         self.remove(source)
 
     def made(self, folder: str = "") -> Iterator[str]:
-        """Yield the seen paths that the shadow has and the real file system lacks, each folder before its entries."""
+        """Yield the seen paths that the shadow has and the real file system lacks, each folder before its entries.
+
+        A real folder that the script has renamed is left out, since it stays where it is.
+        """
         for name in posix.listdir(self.files + folder) if mode_of(self.files) else ():
             path = f"{folder}/{name}"
+            if self._archived.include(path):
+                continue
             if not mode_of(path):
                 yield path
             if stat.S_ISDIR(mode_of(self.files + path)):

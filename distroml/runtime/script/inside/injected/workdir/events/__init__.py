@@ -10,6 +10,7 @@ the event: it may give the call another function or another first argument, void
 | divert | leads a rehearsal's changes to a shadow | ``standby.sandbox`` |
 | spare | voids a removal of what is not this start's | ``undo.recording.sparing``, ``external.state_folder`` |
 | journal | tells the worker of saves | ``external.journal``, ``saving_threads`` |
+| hide | lists what the run makes, and hides that from a second setup | ``undo.recording.creations``, ``fresh_view`` |
 | keep | holds the old version of a file | ``undo``, ``unread_saves``, ``in_place.originals`` |
 
 Native code is not seen, apart from the savers and loaders in ``decoding``, and neither are imports or ``io.FileIO``. So a
@@ -40,8 +41,10 @@ from .event import TRUNCATE as TRUNCATE
 from .event import WRITE as WRITE
 from .event import Event as Event
 from .event import status_of as status_of
+from .stream import MIN_ALIKE as MIN_ALIKE
 from .stream import SKIP_ALIKE as SKIP_ALIKE
 from .stream import Subscription as Subscription
 from .stream import end_skipping as end_skipping
 from .stream import install as install
+from .stream import shape_of as shape_of
 from .stream import subscribe as subscribe

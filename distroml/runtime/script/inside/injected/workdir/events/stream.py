@@ -114,6 +114,11 @@ def subscribe(
     return subscription
 
 
+def shape_of(path: str) -> bytes:
+    """Return what the paths of calls that are sampled together have in common."""
+    return path.encode("utf-8", "ignore").translate(None, _NUMERALS)
+
+
 def install(imports: Imports) -> None:
     """Hook all functions at the start of the interpreter, before any module can bind them by name."""
 

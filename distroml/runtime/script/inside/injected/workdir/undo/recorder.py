@@ -16,6 +16,7 @@ from ..set_aside import is_within
 from . import versions, watches
 from .aside import Aside
 from .outputs import Outputs
+from .recording import ownership
 from .recording.calls import Calls
 from .recording.changes import MAKING, Changes
 from .recording.hiding import Hiding
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
 
     from ...hooks.imports import Imports
     from ..events import Event
+    from .recording.creations import Creations
 
 
 class Recorder:
@@ -39,9 +41,18 @@ class Recorder:
     Args:
         directory: the program directory.
         folder: the working directory as the script sees it.
+        creations: the process's list of what it has made, which may have begun long before.
     """
 
-    def __init__(self, directory: str, folder: str, generation: int, *, is_external: bool) -> None:
+    def __init__(
+        self,
+        directory: str,
+        folder: str,
+        generation: int,
+        creations: Creations,
+        *,
+        is_external: bool,
+    ) -> None:
         self._directory, self.run = directory, Run(os.path.join(directory, "..", ".."))
         self.folder, self.is_external = os.path.realpath(folder), is_external
         launcher = [os.environ[line.LAUNCHER]] if line.LAUNCHER in os.environ else []
@@ -58,6 +69,7 @@ class Recorder:
         self.changes = Changes(self.log, self.outputs, self.opened, self.hiding)
         self.calls = Calls(self.log, self._on_event)
         self.sparing = Sparing(self.aside, self.outputs.includes)
+        self.creations = creations
         self.began_ns = time.clock_gettime_ns(line.FILE_CLOCK)
         self._is_in_crowd = self.changes.crowds.includes
         self._has_linked = False
@@ -75,15 +87,24 @@ class Recorder:
         if self.generation > 1:
             self.hiding.hide(SET_ASIDE)
         self.hiding.install()
+        self._keep_creations()
         events.subscribe(UNDO, (*events.CHANGES, events.TOUCH), self._on_event, steers=True)
         UNDO.observe(os, "close", before=self.calls.closes)
+
+    def keep_creations_in(self, directory: str) -> None:
+        self.creations.keep_in(directory, f"{self.generation}-{self.run.node}-{self.log.pid}")
+
+    def owned(self) -> ownership.Ownership:
+        """Return what the earlier starts have made."""
+        state = os.environ.get(line.STATE_DIR, "")
+        return ownership.of_run(self.run, self.folder, state, self.generation)
 
     def count_appends(self, file: Any, path: str) -> None:
         """Count what the script appends through a file object, if the file is a log."""
         is_over = self.log.interval in (None, SETUP) and line.is_left_running(self._directory)
         if is_over or not self.outputs.may_be_log(path):
             return
-        if self.is_external and os.environ.get("GROUP_WORLD_SIZE", "1") != "1":
+        if self._may_be_shared():
             self._share_tally()
         self.tally.watch(file, path)
 
@@ -127,6 +148,19 @@ class Recorder:
         if self._has_linked and os.getpid() == self.log.pid:
             with self.unseen():
                 self.run.remove_links()
+
+    def _may_be_shared(self) -> bool:
+        """Return whether other hosts of the run may see the working directory."""
+        return self.is_external and os.environ.get("GROUP_WORLD_SIZE", "1") != "1"
+
+    def _keep_creations(self) -> None:
+        own, shared = ownership.directories(self.run, self.folder)
+        with self.unseen(), contextlib.suppress(OSError):
+            self.creations.select(self.outputs.includes)
+            self.keep_creations_in(own)
+            if self._may_be_shared():
+                self.run.add_root(os.path.dirname(shared))
+                self.keep_creations_in(shared)
 
     def _share_tally(self) -> None:
         """Keep the tally in the working directory too, where the other hosts may find it if this one is lost."""

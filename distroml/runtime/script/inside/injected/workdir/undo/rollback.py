@@ -15,6 +15,7 @@ import time
 from ..save_files import may_be_data, names
 from . import moves, outputs, repeats, segments, verdicts, versions
 from .aside import Aside, listing
+from .recording.ownership import LISTS
 from .segments import APPENDED, CROWDED, PREFIX, TALLIES, TRAINED
 from .verdicts import Neighbour, Request, Scene, save_of
 from .versions import FILE, is_same, stamp_of
@@ -334,7 +335,8 @@ def end(run: Run, rank: int | None = None, *, has_failed: bool = False) -> list[
             sentences += aside.news()
         for segment in own:
             segment.discard()
-        shutil.rmtree(os.path.join(root, TALLIES), ignore_errors=True)
+        for name in (TALLIES, LISTS):
+            shutil.rmtree(os.path.join(root, name), ignore_errors=True)
         if not segments.segments_in(root):
             discard(root)
     Aside(run, "", 0, is_external=True).drop_all_repeated()

@@ -157,6 +157,7 @@ class Files:
 
     def stepped(self, step: int) -> None:
         self._recorder.log.stepped(step)
+        self._recorder.creations.touch()
 
     def end(self) -> None:
         """Drop what a recovery has set aside, as far as the training has written it again."""
@@ -223,6 +224,8 @@ class Files:
         recorder, is_kept = self._recorder, places is not None
         start = Start(places or Places(), recorder.folder, recorder.began_ns)
         with recorder.unseen():
+            if is_kept:
+                self._records.inherit()
             _, paths, _ = self._logs.flush()
             descriptors = logs.Descriptors(recorder.outputs.includes)
             recorder.vouch_for(descriptors.paths)

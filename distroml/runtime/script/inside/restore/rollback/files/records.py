@@ -9,6 +9,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from distroml.runtime.script.inside.injected.workdir.undo import repeats, tallies
+from distroml.runtime.script.inside.injected.workdir.undo.recording import ownership
 
 if TYPE_CHECKING:
     from distroml.runtime.script.inside.injected.workdir.undo.recorder import Recorder
@@ -34,7 +35,7 @@ class Records:
 
     def begin(self, state_directory: str) -> None:
         recorder = self._recorder
-        self._top = os.path.join(state_directory, "appends")
+        self._top = os.path.join(state_directory, ownership.RECORDS)
         with recorder.unseen(), suppress(OSError):
             runs = sorted(self._directories(), key=os.path.getmtime)
             for old in runs[:-MAX_KEPT_RUNS]:
@@ -42,6 +43,12 @@ class Records:
             self.earlier_runs = tuple({*map(os.path.basename, runs)} - {self.run_id})
         recorder.tally.copy_to(own := os.path.join(self._top, self.run_id))
         recorder.calls.journal.begin(own, recorder.tally.name)
+        recorder.keep_creations_in(own)
+
+    def inherit(self) -> None:
+        """Take over what the earlier runs have made, for a run that continues from their state."""
+        if self._top and os.environ.get("LOCAL_RANK", "0") == "0":
+            self._recorder.creations.add(ownership.inherited(self._recorder.owned()))
 
     def discard_own(self) -> None:
         """Remove the records of a run that has not trained, which would push out those that the state needs."""

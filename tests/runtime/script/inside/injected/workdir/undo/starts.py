@@ -18,6 +18,8 @@ from distroml.runtime.script.inside.injected.workdir import events
 from distroml.runtime.script.inside.injected.workdir.undo import moves, rollback, segments
 from distroml.runtime.script.inside.injected.workdir.undo.aside import Aside
 from distroml.runtime.script.inside.injected.workdir.undo.recorder import Recorder
+from distroml.runtime.script.inside.injected.workdir.undo.recording.creations import Creations
+from distroml.runtime.script.inside.injected.workdir.undo.recording.fresh_view import FreshView
 from distroml.runtime.script.inside.restore.rollback.files.keeper import Files
 from distroml.runtime.script.inside.state.edits.places import Places
 from distroml.runtime.script.inside.state.variables.changes import adopted_names
@@ -34,9 +36,12 @@ class Start:
     def __init__(self, run, generation, kills):
         self._run, self.generation, self._kills = run, generation, kills
         self.variables = SimpleNamespace()
+        self._creations = Creations()
+        self._creations.install()
         self._recorder = self.record() if generation > 1 else None
         if self._recorder:
             self._recorder.begin_setup()
+        self._view = FreshView(self._recorder) if self._recorder and run.hides_files else None
         if any(isinstance(kill, int) for kill in kills):
             numbers = itertools.count()
             sys.addaudithook(
@@ -51,6 +56,8 @@ class Start:
 
     def steps(self, count):
         recorder, first = self._recorder or self.record(), 0
+        if self._view:
+            self._view.end()
         files = Files(recorder, lambda value, combine: combine([value]))
         if self._run.state.is_dir():
             files.keep_tallies_in(str(self._run.state))
@@ -95,7 +102,9 @@ class Start:
 
     def record(self):
         run = self._run
-        recorder = Recorder(str(run.program), str(run.folder), self.generation, is_external=True)
+        recorder = Recorder(
+            str(run.program), str(run.folder), self.generation, self._creations, is_external=True
+        )
         imports = SimpleNamespace(
             after=lambda name, hook: name in _HOOKED and hook(sys.modules[name])
         )
@@ -113,6 +122,8 @@ class Run:
         self.node, self.snapshot = self.directory, self.directory / "snapshot"
         self._output, self._has_failed = self.directory / "output", False
         self.state, self.places, self.changed = place / "state", Places(), ()
+        self.hides_files = False
+        """Whether restarts are second setups."""
         self.failing = ()
         """The steps after which a snapshot is tried in vain."""
         self.folder.mkdir(parents=True, exist_ok=True)

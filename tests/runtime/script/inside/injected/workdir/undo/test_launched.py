@@ -78,3 +78,83 @@ async def test_the_files_of_a_job_are_those_of_torchrun(launch, tmp_path):
         await download(client, job.job_id, "", folder, force=True)
     expected = await asyncio.to_thread(run, launch, "--standalone", by=TORCHRUN)
     assert files_in(folder) == files_in(expected.folder), said
+
+
+GUARDED = """
+    import glob, torch, torch.distributed as dist, distroml
+    dist.init_process_group("gloo")
+    say(f"start {attempt()} sees {len(glob.glob('out/*.pt'))} saves")
+    if rank == 0 or os.environ.get("ALL_CHECK"):
+        if os.path.exists("out"):
+            raise FileExistsError("choose another folder")
+    dist.barrier()
+    if rank == 0:
+        os.mkdir("out")
+    dist.barrier()
+    assert os.path.isdir("out")
+    log = open(f"out/rank-{rank}.log", "x", buffering=1)
+    torch.manual_seed(0)
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    for step in distroml.batches(range(8)):
+        if rank == 1 and str(step) in os.environ["KILLS"] and not os.path.exists(f"../killed-{step}"):
+            os.mkdir(f"../killed-{step}")
+            os.kill(os.getpid(), signal.SIGKILL)
+        model(torch.ones(2)).sum().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        print(step, file=log)
+        if rank == 0:
+            torch.save(model.state_dict(), f"out/{step}.pt")
+    dist.destroy_process_group()
+"""
+
+
+def run_guarded(launch, options, kills, code=0, script=GUARDED, cwd=None, **variables):
+    environment = {"KILLS": kills, "DISTROML_SNAPSHOT_EVERY": "1", **variables}
+    one = launch(f"--nproc-per-node 2 {options} script.py", script, env=environment, cwd=cwd)
+    one.exits(code)
+    return one
+
+
+def assert_is_whole(one, folder):
+    names = sorted(path.name for path in folder.iterdir() if path.name != "script.py")
+    assert names == ["out"], one.err
+    logs = {f"rank-{rank}.log": "0\n1\n2\n3\n4\n5\n6\n7\n" for rank in range(2)}
+    found = dict(files_in(folder / "out"))
+    assert sorted(found) == [*(f"{step}.pt" for step in range(8)), *logs], one.err
+    assert {name: found[name] for name in logs} == logs, one.err
+
+
+@pytest.mark.integration
+def test_restarts_get_past_a_refusal_to_overwrite_without_using_up_restarts(launch):
+    one = run_guarded(launch, "--max-restarts 2", "36")
+    assert_is_whole(one, one.folder)
+    assert one.story.count("runs once more with those hidden") == 2
+
+
+@pytest.mark.slow
+def test_a_continued_run_gets_past_a_refusal_to_overwrite(launch, tmp_path):
+    options = f"--state-dir {tmp_path}/state"
+    stops = GUARDED.replace("os.kill(os.getpid(), signal.SIGKILL)", "raise ValueError")
+    first = run_guarded(launch, options, "4", 1, stops, ALL_CHECK="1")
+    second = run_guarded(launch, options, "4", 0, stops, cwd=first.folder, ALL_CHECK="1")
+    assert_is_whole(second, first.folder)
+
+
+@pytest.mark.slow
+def test_a_refusal_that_hiding_does_not_help_ends_the_run_and_is_explained(launch):
+    script = GUARDED.replace('os.mkdir("out")', 'os.mkdir("out"); os.system("date > out/when")')
+    one = run_guarded(launch, "", "3", 1, script)
+    assert "out/when and its folder are not hidden" in one.err
+    assert "cannot reach its snapshot" in one.err
+    assert sorted(path.name for path in one.folder.glob("out/*.pt")) == ["0.pt", "1.pt", "2.pt"]
+
+
+@pytest.mark.slow
+def test_a_script_sees_its_saves_again_if_it_cannot_use_the_snapshot(launch):
+    script = GUARDED.replace('if os.path.exists("out"):', "if attempt() == 1:")
+    script = script.replace('os.mkdir("out")', 'os.makedirs("out", exist_ok=True)')
+    script = script.replace('"x"', '"a"').replace("range(8)", "range(20 * (attempt() > 0), 28)")
+    one = run_guarded(launch, "", "3", 0, script)
+    assert re.findall(r"start [23] sees (\d)", one.out) == ["0", "0", "3", "3"], one.err
