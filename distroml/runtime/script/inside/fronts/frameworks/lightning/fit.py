@@ -19,7 +19,7 @@ from distroml.runtime.script.inside.fronts.frameworks.lightning.coverage import 
     sharding_of,
     why_not_trainer,
 )
-from distroml.runtime.script.inside.fronts.frameworks.lightning.loggers import agree_on_versions
+from distroml.runtime.script.inside.fronts.frameworks.lightning.loggers import agree_on_folders
 from distroml.runtime.script.inside.fronts.frameworks.lightning.state import FitState
 from distroml.runtime.script.inside.fronts.frameworks.shared.gradients import LeftGradients
 from distroml.runtime.script.inside.fronts.frameworks.shared.hooking import Call, Hook
@@ -87,9 +87,9 @@ class _Fit:
                 self._fast_forwarding.close()
 
     def after_meeting(self, call: Call) -> None:
-        """Agree on the loggers' versions before the profiler setup, which is the first to use their folder."""
+        """Agree on the loggers' folders before the profiler setup, which is the first to use their folder."""
         if controller.recovery.is_active:
-            agree_on_versions(call.instance)
+            agree_on_folders(call.instance)
         call()
 
     def restore(self, call: Call) -> None:

@@ -13,6 +13,7 @@ from distroml.runtime.script.inside.fronts.frameworks.lightning.coverage import 
 from distroml.runtime.script.inside.fronts.frameworks.shared.hooking import Call, Hook
 from distroml.runtime.script.inside.probing import Need
 
+_FOLDERS = ("_root_dir", "_save_dir", "_name")
 _rows: WeakKeyDictionary[object, int] = WeakKeyDictionary()
 """The number of rows in each writer's file, tracked from its first save."""
 _with_later_rows: WeakSet[object] = WeakSet()
