@@ -71,9 +71,7 @@ class Story:
         messages = []
         if incidents is not None or self._seen is None:
             self._seen = _outline(job)
-            messages += [
-                line for incident in incidents or () for line in self._of(incident, job, timeline)
-            ]
+            messages += self._of(incidents or (), job, timeline)
             last = next(filter(is_failure, reversed(incidents or ())), None)
             self._is_recovering = last is not None and last["first_step_at"] is None
         is_settled = job["status"] not in _UNSETTLED and not (self._is_recovering and job["step"])
@@ -92,7 +90,7 @@ class Story:
         ``outcome`` is as in ``summary_lines``.
         """
         has_failed = bool(job["finished_at"]) and job["status"] != "COMPLETED"
-        incidents = [incident for incident in incidents if not _is_trial(incident)]
+        incidents, timeline = _without_trials(incidents, timeline)
         if not incidents and not has_failed:
             return []
         final = final_failure(job, incidents)
@@ -115,14 +113,16 @@ class Story:
         return lines
 
     def _of(
-        self, incident: IncidentView, job: JobView, timeline: TimelineView | None
+        self, incidents: Sequence[IncidentView], job: JobView, timeline: TimelineView | None
     ) -> Iterator[Message]:
-        is_recovery = incident["next_generation"] is not None or job["status"] == "RECOVERING"
-        if (is_recovery or not is_failure(incident)) and self._is_new("began", incident):
-            yield self._beginning(incident)
-        has_ended = incident["first_step_at"] is not None and self._is_new("ended", incident)
-        if has_ended and not _is_trial(incident):
-            yield wrapped(_resumption(incident, timeline), self._columns)
+        for count, incident in enumerate(incidents, 1):
+            is_recovery = incident["next_generation"] is not None or job["status"] == "RECOVERING"
+            if (is_recovery or not is_failure(incident)) and self._is_new("began", incident):
+                yield self._beginning(incident)
+            if incident["first_step_at"] is not None and self._is_new("ended", incident):
+                failures, costs = _without_trials(incidents[:count], timeline)
+                if failures and failures[-1]["first_step_at"] == incident["first_step_at"]:
+                    yield wrapped(_resumption(failures[-1], costs), self._columns)
 
     def _is_new(self, what: str, incident: IncidentView) -> bool:
         is_new = (what, incident["number"]) not in self._told
@@ -150,6 +150,33 @@ def pointer_to(command: str, columns: int) -> Message:
 def _is_trial(incident: IncidentView) -> bool:
     """Return whether an incident is only the second run of a script's setup, which is no failure and repeats no step."""
     return cause_code(incident) == CauseCode.SETUP_REPEATED
+
+
+def _without_trials(
+    incidents: Sequence[IncidentView], timeline: TimelineView | None
+) -> tuple[list[IncidentView], TimelineView | None]:
+    """Return the other incidents and their timeline. A trial within a recovery gives that its outcome and its cost."""
+    kept: list[IncidentView] = []
+    owners: dict[int, int] = {}
+    for incident in incidents:
+        if not _is_trial(incident):
+            kept.append(incident)
+        elif kept and is_failure(last := kept[-1]) and last["first_step_at"] is None:
+            step, owners[incident["number"]] = incident["resume_step"], last["number"]
+            kept[-1] = {
+                **last,
+                "first_step_at": incident["first_step_at"],
+                "resume_step": step,
+                "steps_lost": None if step is None else max(0, last["highest_step"] - step),
+            }
+    if timeline is None or not owners:
+        return kept, timeline
+    failures = {failure["number"]: failure.copy() for failure in timeline["failures"]}
+    for number, owner in owners.items():
+        if number in failures and owner in failures:
+            lost_s = (failures[each]["lost_s"] or 0.0 for each in (number, owner))
+            failures[owner]["lost_s"] = sum(lost_s)
+    return kept, {**timeline, "failures": list(failures.values())}
 
 
 def _outline(job: JobView) -> tuple[object, ...]:

@@ -1,5 +1,6 @@
 """A framework's script under ``--in-place`` and ``--state-dir`` keeps its survivors, and its state beyond the run."""
 
+import csv
 import functools
 import os
 import re
@@ -125,6 +126,17 @@ def test_lightning_handles_the_signal_and_goes_on_in_the_same_folder(
     assert first_update_of(runs.finish()) == kept + 1
     assert [folder.name for folder in runs.work.glob("logs/*/*")] == ["version_0"]
     assert [path.name for path in runs.work.rglob("*.ckpt")] == ["epoch=2-step=24.ckpt"]
+
+
+def test_lightning_keeps_one_table_in_its_first_dated_folder(runs_of):
+    runs = runs_of("lightning", LOGS="logs/%H-%M-%S", FLUSH="1")
+    first = runs.start(KILL="0:5", PAUSE=0.2)
+    signalled(first, 9, lambda run: run.process.send_signal(signal.SIGTERM))
+    (last := runs.start(KILL="0:22")).exits(0)
+    (table,) = runs.work.rglob("metrics.csv")
+    rows = csv.DictReader(table.read_text().splitlines())
+    assert [int(row["step"]) + 1 for row in rows if row["loss"]] == ONCE_EACH
+    assert "lost with their node" not in first.err + last.err
 
 
 def test_the_settings_that_lightning_writes_before_its_first_step_are_the_confirmed_ones(runs_of):

@@ -1,6 +1,7 @@
 """A Lightning script with dropout, batch norm, validation and three epochs. ``FSDP`` shards it with FSDP2."""
 
 import os
+import time
 
 import lightning.pytorch as pl
 import torch
@@ -59,7 +60,10 @@ trainer = pl.Trainer(
     strategy=pl.strategies.ModelParallelStrategy(ranks, 1) if is_sharded else "auto",
     max_epochs=int(os.environ.get("EPOCHS", 3)),
     log_every_n_steps=1,
-    logger=pl.loggers.CSVLogger("logs"),
+    logger=pl.loggers.CSVLogger(
+        time.strftime(os.environ.get("LOGS", "logs")),
+        flush_logs_every_n_steps=int(os.environ.get("FLUSH", 100)),
+    ),
     callbacks=[Endings()],
     enable_progress_bar=False,
     enable_model_summary=False,

@@ -11,9 +11,10 @@ from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.script.inside import controller
 from distroml.runtime.script.inside.fronts.frameworks.lightning.coverage import is_a
 from distroml.runtime.script.inside.fronts.frameworks.shared.hooking import Call, Hook
+from distroml.runtime.script.inside.injected.workdir import open_files
 from distroml.runtime.script.inside.probing import Need
 
-_FOLDERS = ("_root_dir", "_save_dir", "_name")
+_FOLDERS = ("_root_dir", "_save_dir")
 _rows: WeakKeyDictionary[object, int] = WeakKeyDictionary()
 """The number of rows in each writer's file, tracked from its first save."""
 _with_later_rows: WeakSet[object] = WeakSet()
@@ -38,26 +39,64 @@ def agree_on_folders(trainer: Any) -> None:
 
     Otherwise each process would derive a version from the folders that exist when it starts, and a folder from the time.
     """
-    numbered = [
+    numbered = _numbered(trainer)
+    places = controller.recovery.decide(
+        list(map(_place_of, numbered)) if trainer.is_global_zero else []
+    )
+    for logger, place in zip(numbered, places, strict=True):
+        # After a rollback, the new folder is merged into the first one instead.
+        _move(logger, place if _is_newcomer() else {"_version": place["_version"]})
+
+
+class Folders:
+    """Where the loggers write once a rollback has merged their dated folder into an earlier one, as a stateful object.
+
+    ``agree_on_folders`` comes before that rollback, so it gives a later newcomer the folder that is gone.
+    """
+
+    def __init__(self, trainer: Any) -> None:
+        self._loggers = _numbered(trainer) if trainer.is_global_zero else []
+        self._adopted: dict[int, dict[str, Any]] = {}
+
+    def state_dict(self) -> dict[int, dict[str, Any]]:
+        opened, places = open_files.current, {}
+        for index, logger in enumerate(self._loggers if opened and opened.moved else ()):
+            assert opened is not None
+            paths = {name: opened.in_moved(vars(logger).get(name) or "") for name in _FOLDERS}
+            places[index] = {
+                name: open_files.moved_path(path, opened.moved)
+                for name, path in paths.items()
+                if path
+            }
+        return places or self._adopted
+
+    def load_state_dict(self, state: dict[int, dict[str, Any]]) -> None:
+        self._adopted = state if _is_newcomer() else {}
+        for index, place in self._adopted.items():
+            _move(self._loggers[index], place)
+
+
+def _numbered(trainer: Any) -> list[Any]:
+    return [
         logger
         for logger in trainer.loggers
         if is_a(logger, "CSVLogger") or is_a(logger, "TensorBoardLogger")
     ]
-    places = controller.recovery.decide(
-        list(map(_place_of, numbered)) if trainer.is_global_zero else []
-    )
-    is_newcomer = controller.is_resuming() and controller.recovery.keeps_survivors
-    for logger, place in zip(numbered, places, strict=True):
-        # After a rollback, the new folder is merged into the first one instead.
-        wanted = place if is_newcomer else {"_version": place["_version"]}
-        if any(getattr(logger, name) != value for name, value in wanted.items()):
-            vars(logger).update(wanted, _experiment=None)
+
+
+def _is_newcomer() -> bool:
+    return controller.is_resuming() and controller.recovery.keeps_survivors
 
 
 def _place_of(logger: Any) -> dict[str, Any]:
     """Return the attributes that say where a logger writes."""
-    folders = {name: vars(logger)[name] for name in _FOLDERS if name in vars(logger)}
+    folders = {name: vars(logger)[name] for name in (*_FOLDERS, "_name") if name in vars(logger)}
     return {**folders, "_version": logger.version}
+
+
+def _move(logger: Any, place: dict[str, Any]) -> None:
+    if any(getattr(logger, name) != value for name, value in place.items()):
+        vars(logger).update(place, _experiment=None)
 
 
 class Tables:

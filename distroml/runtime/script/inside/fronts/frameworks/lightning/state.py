@@ -8,7 +8,7 @@ from typing import Any
 from distroml.runtime.script.inside.fronts.frameworks.lightning.coverage import is_a
 from distroml.runtime.script.inside.fronts.frameworks.lightning.data import Data
 from distroml.runtime.script.inside.fronts.frameworks.lightning.logged import Logged
-from distroml.runtime.script.inside.fronts.frameworks.lightning.loggers import Tables
+from distroml.runtime.script.inside.fronts.frameworks.lightning.loggers import Folders, Tables
 from distroml.runtime.script.inside.fronts.frameworks.shared.rank_state import RankState
 from distroml.runtime.script.inside.state.capture.randomness import Randomness
 
@@ -47,6 +47,7 @@ class FitState(RankState):
             "training": Logged(package, trainer, epoch_loop),
             "validation": Logged(package, trainer, epoch_loop.val_loop),
             "precision": trainer.precision_plugin,
+            "folders": Folders(trainer),
             "tables": Tables(trainer),
             **{
                 f"timer {index}": callback
@@ -64,6 +65,7 @@ class FitState(RankState):
         with Randomness({}).preserved():
             stages = (self.data.make_loaders, state["data"]), (self.data.go_to, state["data"])
             self._load_variables(state["variables"], *stages)
+        state = {"folders": {}, **state}  # states of 0.5.0 lack it
         for name, part in self._parts.items():
             part.load_state_dict(state[name])
 

@@ -97,8 +97,7 @@ GUARDED = """
     model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     for step in distroml.batches(range(8)):
-        if rank == 1 and str(step) in os.environ["KILLS"] and not os.path.exists(f"../killed-{step}"):
-            os.mkdir(f"../killed-{step}")
+        if rank == 1 and f"{attempt()}:{step}" in os.environ["KILLS"]:
             os.kill(os.getpid(), signal.SIGKILL)
         model(torch.ones(2)).sum().backward()
         optimizer.step()
@@ -128,24 +127,25 @@ def assert_is_whole(one, folder):
 
 @pytest.mark.integration
 def test_restarts_get_past_a_refusal_to_overwrite_without_using_up_restarts(launch):
-    one = run_guarded(launch, "--max-restarts 2", "36")
+    one = run_guarded(launch, "--max-restarts 2", "0:3 2:6")
     assert_is_whole(one, one.folder)
     assert one.story.count("runs once more with those hidden") == 2
+    assert re.findall(r"training again from step (\d): no step repeated", one.story) == ["3", "6"]
 
 
 @pytest.mark.slow
 def test_a_continued_run_gets_past_a_refusal_to_overwrite(launch, tmp_path):
     options = f"--state-dir {tmp_path}/state"
     stops = GUARDED.replace("os.kill(os.getpid(), signal.SIGKILL)", "raise ValueError")
-    first = run_guarded(launch, options, "4", 1, stops, ALL_CHECK="1")
-    second = run_guarded(launch, options, "4", 0, stops, cwd=first.folder, ALL_CHECK="1")
+    first = run_guarded(launch, options, "0:4", 1, stops, ALL_CHECK="1")
+    second = run_guarded(launch, options, "", 0, stops, cwd=first.folder, ALL_CHECK="1")
     assert_is_whole(second, first.folder)
 
 
 @pytest.mark.slow
 def test_a_refusal_that_hiding_does_not_help_ends_the_run_and_is_explained(launch):
     script = GUARDED.replace('os.mkdir("out")', 'os.mkdir("out"); os.system("date > out/when")')
-    one = run_guarded(launch, "", "3", 1, script)
+    one = run_guarded(launch, "", "0:3", 1, script)
     assert "out/when and its folder are not hidden" in one.err
     assert "cannot reach its snapshot" in one.err
     assert sorted(path.name for path in one.folder.glob("out/*.pt")) == ["0.pt", "1.pt", "2.pt"]
@@ -156,5 +156,5 @@ def test_a_script_sees_its_saves_again_if_it_cannot_use_the_snapshot(launch):
     script = GUARDED.replace('if os.path.exists("out"):', "if attempt() == 1:")
     script = script.replace('os.mkdir("out")', 'os.makedirs("out", exist_ok=True)')
     script = script.replace('"x"', '"a"').replace("range(8)", "range(20 * (attempt() > 0), 28)")
-    one = run_guarded(launch, "", "3", 0, script)
+    one = run_guarded(launch, "", "0:3", 0, script)
     assert re.findall(r"start [23] sees (\d)", one.out) == ["0", "0", "3", "3"], one.err
