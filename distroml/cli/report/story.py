@@ -68,7 +68,7 @@ class Story:
         if self._seen is None and incidents:  # a host that joins late skips what is over
             past = [incident for incident in incidents if _is_over(incident, job)]
             self._told.update((what, i["number"]) for i in past for what in ("began", "ended"))
-        messages = []
+        messages: list[Message] = []
         if incidents is not None or self._seen is None:
             self._seen = _outline(job)
             messages += self._of(incidents or (), job, timeline)

@@ -10,7 +10,7 @@ import torch
 
 from distroml.client.downloads import download
 from distroml.local_cluster import LocalCluster
-from tests.launcher.launches import OURS, TORCHRUN
+from tests.launcher.launches import OURS, TORCHRUN, until
 from tests.scripts.runs import ENVIRONMENT, PATIENT, Run
 from tests.warm.client import warm
 
@@ -158,3 +158,24 @@ def test_a_script_sees_its_saves_again_if_it_cannot_use_the_snapshot(launch):
     script = script.replace('"x"', '"a"').replace("range(8)", "range(20 * (attempt() > 0), 28)")
     one = run_guarded(launch, "", "0:3", 0, script)
     assert re.findall(r"start [23] sees (\d)", one.out) == ["0", "0", "3", "3"], one.err
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("guard", "awaited"),
+    [
+        ('os.rename("out", f"out-{time.time_ns()}")', "has rehearsed, and is warm"),
+        ('raise FileExistsError("choose another folder")', "no standby process rehearses"),
+    ],
+    ids=["archives", "refuses"],
+)
+def test_a_rehearsal_of_the_guard_leaves_no_trace(launch, tmp_path, guard, awaited):
+    script = GUARDED.replace('raise FileExistsError("choose another folder")', guard)
+    script = script.replace('"x"', '"w"').replace("rank == 1 and f", "rank == 0 and f")
+    script = script.replace("os.kill(", f'wait_for("{tmp_path}/go"); os.kill(')
+    variables = {"KILLS": "0:6", "DISTROML_SNAPSHOT_EVERY": "1", "DISTROML_REHEARSE_AFTER": "0"}
+    one = launch("--nproc-per-node 2 script.py", script, env=variables)
+    until(lambda: any(awaited in log and "start 0" in log for log in one.worker_logs()))
+    (tmp_path / "go").touch()
+    one.exits(0)
+    assert_is_whole(one, one.folder)
