@@ -40,7 +40,7 @@ class RankServer:
     Args:
         are_wrapped: whether a rank may be a shell, which a signal kills while its child script is still saving.
         on_end: is called when a script has ended, before its worker continues.
-        on_warning: is called with a worker's warning about its script, for one worker at a time.
+        on_warning: is called with a worker's warning about its script and its kind, for one worker at a time.
     """
 
     def __init__(
@@ -51,7 +51,7 @@ class RankServer:
         *,
         are_wrapped: bool,
         on_end: Callable[[], None] = lambda: None,
-        on_warning: Callable[[str], None] = say,
+        on_warning: Callable[[str, str], None] = lambda text, kind: say(text),
     ) -> None:
         self._on_end, self._on_warning = on_end, on_warning
         self._greeting, self._logs, self._are_wrapped = greeting, logs, are_wrapped
@@ -143,9 +143,9 @@ class RankServer:
                         with self._lock:
                             self._pids.discard(pid)
                         worker.sendall(encode(None))
-                    case Warns(text):
+                    case Warns(text, kind):
                         with self._warning_lock:
-                            self._on_warning(text)
+                            self._on_warning(text, kind)
                         worker.sendall(encode(None))
                     case IsCalm(True):
                         self._calm.add(worker)

@@ -67,9 +67,9 @@ class Teller:
         for text in self._notices.about_suspended(pids, time.monotonic()):
             say(text)
 
-    def warn(self, text: str) -> None:
+    def warn(self, text: str, kind: str) -> None:
         """Print a worker's warning about its script, unless one of its kind was printed."""
-        if self._notices.is_new_warning(text):
+        if self._notices.is_new_warning(kind or text):
             self._story.exposure.overhear(text)
             say(text)
 

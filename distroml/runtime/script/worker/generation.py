@@ -521,8 +521,8 @@ class Membership:
                 raised = None if self._is_on_trial else self._witness.leaving()
                 script = replace(script, raised=raised, has_returned=self._witness.has_returned)
             if (launcher := self._manager.launcher) is not None:
-                for text in self._outlook.take_warnings(program):
-                    launcher.warn(text)
+                for text, kind in self._outlook.take_warnings(program):
+                    launcher.warn(text, kind)
         self.status.report_running(
             observer,
             loop,

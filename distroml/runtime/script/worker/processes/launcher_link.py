@@ -102,6 +102,8 @@ class Warns(Struct, frozen=True, tag=True):
     """A warning about a script for the terminal. The launcher prints each kind once, whichever ranks repeat it."""
 
     text: str
+    kind: str = ""
+    """What makes two warnings the same, unless that is their text."""
 
 
 class IsCalm(Struct, frozen=True, tag=True):
@@ -179,8 +181,8 @@ class LauncherLink:
         yield
         record.unlink(missing_ok=True)
 
-    def warn(self, text: str) -> None:
-        self._ask(Warns(text), type(None))
+    def warn(self, text: str, kind: str = "") -> None:
+        self._ask(Warns(text, kind), type(None))
 
     def note_calm(self, is_calm: bool) -> None:
         if is_calm != self._is_calm:

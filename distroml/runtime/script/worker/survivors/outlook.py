@@ -112,15 +112,18 @@ class RecoveryEvidence:
             copy_every_n_steps=elastic.copy_every_n_steps if elastic else 1,
         )
 
-    def take_warnings(self, program: Program) -> list[str]:
-        """Return what the terminal should learn about a script that restarts from memory, since the last call."""
+    def take_warnings(self, program: Program) -> list[tuple[str, str]]:
+        """Return the new warnings for the terminal about a script that restarts from memory, each with its kind.
+
+        An obstacle's kind is its code, since the variables that it lists may differ from step to step.
+        """
         if program.snapshot_interval is None:
             return []
         risks = [program.new_risks.popleft() for _ in range(len(program.new_risks))]
-        warnings = [f"{NO_SNAPSHOTS}: {risk}" for risk in risks]
+        warnings = [(f"{NO_SNAPSHOTS}: {risk}", risk.code) for risk in risks]
         if not self._has_warned_of_rereading and (seconds := _long_rereading_s(program)):
             self._has_warned_of_rereading = True
-            warnings.append(str(rereading(seconds)))
+            warnings.append((str(rereading(seconds)), ""))
         return warnings
 
     def _recovery(

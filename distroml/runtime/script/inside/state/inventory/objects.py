@@ -9,7 +9,7 @@ import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from types import GeneratorType
-from typing import Any, Protocol
+from typing import Any, Protocol, cast
 
 import torch
 from torch import nn
@@ -272,11 +272,12 @@ class ScriptObjects:
         yield from self._of_engines()
 
     def _ignores(self, owner: object, name: str) -> bool:
-        """Return whether to skip a variable: one that is never read again, or a future tied to this process."""
+        """Return whether to skip a variable: one that is never read again or is made on demand, or a future of this process."""
         if name not in self._for_graphs and self._callers.is_dead(owner, name):
             return True
-        value = dict.get(owner, name) if isinstance(owner, dict) else None
-        return issubclass(type(value), concurrent.futures.Future)
+        if not issubclass(type(owner), dict):
+            return policy.is_made_on_demand(owner, name)
+        return issubclass(type(dict.get(cast(Any, owner), name)), concurrent.futures.Future)
 
 
 def has_captured_graph() -> bool:

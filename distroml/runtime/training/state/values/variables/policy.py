@@ -189,6 +189,18 @@ def is_cache(owner: object, name: str) -> bool:
     )
 
 
+def is_made_on_demand(owner: object, name: str) -> bool:
+    """Return whether an attribute is a logger or a progress bar that a cached property makes, and would make again."""
+    bases = class_attribute(type(owner), "__mro__")
+    if not any(
+        type(class_attribute(base, "__dict__").get(name)) is functools.cached_property
+        for base in bases
+    ):
+        return False
+    info = info_of(type(members.attributes_of(owner).get(name)))
+    return info.package in _ONLY_REPORT.split() or info.module.startswith("torch.utils.tensorboard")
+
+
 def _has_variables(container: object, length: int) -> bool:
     if length > MAX_ARRAYS:
         return False

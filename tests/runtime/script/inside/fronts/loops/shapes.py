@@ -26,7 +26,19 @@ from distroml.runtime.script.inside import log
 
 EPOCHS, BATCHES, SIZE = 3, int(os.environ.get("BATCHES", "6")), 2
 AVERAGES = """
-import copy
+import copy, threading
+
+class Meter:
+    def __init__(self):
+        self.total = 0.0
+
+class World:
+    def __init__(self):
+        self.lock, self.position = threading.Lock(), 0.0
+
+    def move(self):
+        self.position = self.position / 2 + 1
+        return self.position
 
 class Average:
     def __init__(self, model):
@@ -411,6 +423,126 @@ def three_levels():
             for batch in distroml.batches(itertools.islice(trainer.loader, len(phase) - 1)):
                 trainer.train(batch)
         trainer.evaluate(trainer.step // BATCHES)
+    return trainer
+
+
+class Rounds:
+    def __init__(self):
+        self.done = 0
+
+    def __iter__(self):
+        return self
+
+    def __next__(self):
+        if self.done == EPOCHS:
+            raise StopIteration
+        self.done += 1
+        return self.done
+
+
+def counting(rounds):
+    while rounds.done < EPOCHS:
+        yield rounds.done
+        rounds.done += 1
+
+
+def counter_object(wrap=iter):
+    """The shape of SpeechBrain: the epochs are counted by an object, which the script's own save restores."""
+    trainer, rounds = Trainer(), Rounds()
+    if os.path.exists(save := f"{dist.get_rank()}.pt"):
+        rounds.done = torch.load(save)
+    for epoch in distroml.epochs(wrap(rounds)):
+        trainer.sampler.set_epoch(rounds.done)
+        for batch in distroml.batches(trainer.loader):
+            trainer.train(batch)
+        trainer.results.append((epoch, rounds.done))
+        torch.save(rounds.done + (wrap is counting), save)
+        trainer.evaluate(len(trainer.results) // 3)
+    return trainer
+
+
+def counting_generator():
+    return counter_object(counting)
+
+
+class Feed:
+    """The shape of BasicSR's prefetcher."""
+
+    def __init__(self, loader):
+        self.loader = loader
+
+    def rewind(self):
+        self.position = iter(self.loader)
+
+    def fetch(self):
+        return next(self.position, None)
+
+
+def behind_a_method():
+    trainer = Trainer(num_workers=1)
+    feed = Feed(trainer.loader)
+    for epoch in distroml.epochs(range(EPOCHS)):
+        trainer.sampler.set_epoch(epoch)
+        feed.rewind()
+        batch = feed.fetch()
+        for _ in distroml.batches(itertools.count()):
+            if batch is None:
+                break
+            trainer.train(batch)
+            batch = feed.fetch()
+        trainer.evaluate(epoch)
+    return trainer
+
+
+def made_in_first_step():
+    """Has a loader's iterator and a generator, of which neither exists before the first step."""
+    trainer = Trainer()
+    trainer.data = trainer.more = None
+    for step in distroml.batches(range(EPOCHS * BATCHES)):
+        if trainer.more is None:
+            trainer.more = distroml.batches(endless(trainer))
+        if step % 2 == 0:
+            trainer.data = iter(trainer.validation)
+        trainer.loss(next(trainer.data)).backward()
+        trainer.train(next(trainer.more))
+    return trainer
+
+
+def one_pass_for_all_epochs():
+    trainer = Trainer()
+    loader = DataLoader(Samples(EPOCHS * BATCHES * SIZE), SIZE, shuffle=True)
+    mark = distroml.batches
+    data = iter(loader)
+    for epoch in distroml.epochs(range(EPOCHS)):
+        for batch in mark(itertools.islice(data, BATCHES)):
+            trainer.train(batch)
+        trainer.evaluate(epoch)
+    return trainer
+
+
+def makes_a_bar_at_its_top():
+    """Has an object that cannot be copied only while an epoch runs, and a library's meters that come with the steps."""
+    trainer, meters, kinds = Trainer(), {}, library()
+    trainer.bar = None
+    for epoch in distroml.epochs(range(EPOCHS)):
+        trainer.bar = tqdm(total=BATCHES)
+        for batch in distroml.batches(trainer.loader):
+            loss = trainer.train(batch).item()
+            meters.setdefault(epoch, kinds.Meter()).total += loss
+            trainer.bar.update()
+        trainer.bar = None
+        trainer.evaluate(epoch)
+    trainer.results += [meter.total for meter in meters.values()]
+    return trainer
+
+
+def simulates():
+    """Collects experience from a library's object that no snapshot can hold."""
+    trainer, world = Trainer(), library().World()
+    for _ in distroml.epochs(range(EPOCHS)):
+        inputs = torch.full((SIZE, 4), world.move()) + torch.rand(SIZE, 4)
+        for _ in distroml.batches(range(BATCHES)):
+            trainer.train((inputs, torch.ones(SIZE)))
     return trainer
 
 

@@ -19,6 +19,12 @@ PROTECTED = {
     "reads_in_its_steps": "step:3 step:14",
     "while_over_epochs": "step:8 evaluation:1",
     "three_levels": "step:10 evaluation:2 step:12",
+    "counter_object": "step:6 evaluation:1 step:12",
+    "counting_generator": "evaluation:0 step:6 step:14",
+    "behind_a_method": "step:3 step:6 evaluation:1",
+    "made_in_first_step": "step:3 step:14",
+    "one_pass_for_all_epochs": "step:6 step:9 evaluation:1",
+    "makes_a_bar_at_its_top": "step:6 step:14",
     "reshuffles": "step:8",
     "stateful_loader": "step:8",
     "with_accelerate": "step:4",
@@ -31,6 +37,7 @@ UNPROTECTED = {
     "one_iterator_for_all_epochs": "wrap the iterator in distroml.batches where the script makes it",
     "fetches_before_backward": "between a forward and a backward pass",
     "uneven": "under Join",
+    "simulates": "'simulates().world.position' has changed during training",
 }
 
 
@@ -63,7 +70,10 @@ def test_a_resume_late_in_an_epoch_loads_few_samples(launch, tmp_path, shape):
 def test_what_is_not_protected_is_named_and_ends_right(launch, tmp_path, shape):
     said = compare(launch, tmp_path, shape, "step:9").said
     assert UNPROTECTED[shape] in said
-    assert shape not in ("counted_outside", "uneven") or "snapshots protect" not in said
+    assert said.count("takes no snapshots") <= 1
+    assert (
+        shape not in ("simulates", "counted_outside", "uneven") or "snapshots protect" not in said
+    )
 
 
 @pytest.mark.slow

@@ -10,7 +10,7 @@ from typing import Any
 
 from distroml.runtime.script.inside.groups.detachable.link import link
 from distroml.runtime.script.inside.state.capture import pickling
-from distroml.runtime.script.inside.state.inventory.batches import reads_of
+from distroml.runtime.script.inside.state.inventory.batches import own_reads, reads_of
 from distroml.runtime.script.inside.state.loaders import tracking
 from distroml.runtime.script.inside.state.loaders.batches import Batches, Proxy
 
@@ -58,7 +58,7 @@ class Pass(Proxy):
 
     def move_to(self, position: dict[str, Any]) -> None:
         """Go on from a state of the tracker."""
-        with reads_of(self):
+        with own_reads():
             self._go_on(self.tracker.continued(position)[0], self.tracker.progress.count)
         self.opening = pickling.dumps(position)
 
