@@ -66,7 +66,8 @@ def started(folder: Path, arguments: str) -> Iterator[subprocess.Popen[bytes]]:
     assert places
     assert not [place for place in places if Path(place).parent.exists()]
     assert not list(temporary.glob("distroml-*"))
-    assert set(folder.rglob("*")) == before
+    stored = {folder / "distroml-marks.toml"} if "--mark" in arguments else set()
+    assert set(folder.rglob("*")) == before | stored
 
 
 def drill(folder: Path, arguments: str) -> tuple[int, dict[str, Any]]:
@@ -190,8 +191,23 @@ def test_a_proved_patch_is_applied(folder: Path, loop: str) -> None:
 
 
 @pytest.mark.slow
+def test_stored_marks_protect_a_submitted_job_with_no_changed_line(folder: Path) -> None:
+    source = f"{LOOPS}data = iter(loader)\nwhile (batch := next(data, None)) is not None or (data := iter(loader)):\n if batch is not None: train(batch)"
+    (folder / "train.py").write_text(source)
+    options = "--steps 8 --kill-step 7 --no-standby"
+    code, report = drill(folder, f"--mark {options} -- torchrun train.py")
+    assert (code, report["has_marks"], report["patch"]["applied"]) == (0, True, True), report
+    assert (folder / "train.py").read_text() == source
+    shutil.rmtree(folder.with_name("logs"))
+    code, report = drill(
+        folder, f"--lose-node --env DISTROML_SNAPSHOT_EVERY=1 {options} -- python train.py"
+    )
+    assert (code, report["recovery"]["kind"], report["patch"]) == (0, "from_memory", None), report
+
+
+@pytest.mark.slow
 def test_a_patch_that_fails_its_proof_is_not_applied(folder: Path) -> None:
-    source = f"{LOOPS}data = (torch.randn(4) for _ in range(99))\nfor epoch in range(9):\n for _ in loader: train(next(data))"
+    source = f"{LOOPS}data = [(torch.randn(4) for _ in range(99))]\nfor epoch in range(9):\n for _ in loader: train(next(data[0]))"
     (folder / "train.py").write_text(source)
     _, report = drill(folder, "--apply --steps 7 --kill-step 6 -- python train.py")
     assert (report["patch"]["proved"], report["patch"]["applied"]) == (False, False), report

@@ -21,7 +21,8 @@ from tests.local_cluster.drill.test_verdicts import calm, killed, restored
 ROOT = Path("/code")
 
 
-def proposal(file: str = "train.py") -> Proposal:
+def proposal() -> Proposal:
+    file = "train.py"
     [loop] = ast.parse("for x in y: pass").body
     assert isinstance(loop, ast.For)
     return Proposal([Mark(file, loop, "batches")], {file: Change(b"a\n", b"b\n")}, [])
@@ -56,7 +57,7 @@ def test_the_same_bits_and_at_most_one_step_prove_it(save: int) -> None:
         ),
         (
             Run(problem="failed: exit code 1", log=["[0] ModuleNotFoundError: distroml"]),
-            "Before the kill, the patched program failed: exit code 1 (ModuleNotFoundError: distroml)",
+            "Before the kill, the marked program failed: exit code 1 (ModuleNotFoundError: distroml)",
         ),
         (
             replace(
@@ -88,10 +89,30 @@ def test_a_failed_proof_gives_the_reason_of_its_run(run: Run, words: str) -> Non
         (
             "for task in range(2):\n for epoch in range(9):\n  for x in short: opt.step()",
             False,
+            (True, False),
+        ),
+        (
+            "for seed in range(2):\n opt = Optimizer()\n for x in long: opt.step()",
+            False,
             (False, False),
         ),
+        (
+            "for epoch in range(9):\n for phase in 'train', 'val':\n  for x in short:\n   if phase == 'train': opt.step()",
+            False,
+            (True, True),
+        ),
     ],
-    ids=["epochs", "while", "one epoch", "long epochs", "early kill", "ended", "third loop"],
+    ids=[
+        "epochs",
+        "while",
+        "one epoch",
+        "long epochs",
+        "early kill",
+        "ended",
+        "third loop",
+        "seeds",
+        "phases",
+    ],
 )
 def test_a_patch_is_proved_only_beyond_the_first_round(
     tmp_path: Path, script: str, is_whole: bool, outcome: tuple[bool, bool]
@@ -116,10 +137,6 @@ def test_only_an_unprotected_script_gets_a_patch() -> None:
 
 def test_a_patch_that_no_run_can_prove_is_only_printed() -> None:
     report = verdicts.judge(calm(), killed(save=0))
-    assert proof.why_not_tried(proposal(), report) == ""
+    assert proof.why_not_tried(report) == ""
     unseeded = verdicts.judge(calm("other", sample="unseeded"), killed(save=0))
-    assert "does not repeat" in proof.why_not_tried(proposal(), unseeded)
-    installed = proposal("/site-packages/own/train.py")
-    patch = proof.unproved(installed, ROOT, proof.why_not_tried(installed, report))
-    assert "outside of the folder" in patch.reason
-    assert (patch.directory, patch.diff.split()[1]) == ("/site-packages/own", "a/train.py")
+    assert "does not repeat" in proof.why_not_tried(unseeded)

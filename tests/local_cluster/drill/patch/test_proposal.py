@@ -35,6 +35,12 @@ SHAPES = {
             for x, y in B<long>:
                 opt.step()
     """,
+    "three levels": """
+        for update in E<range(9)>:
+            for epoch in E<range(2)>:
+                for x, y in B<short>:
+                    opt.step()
+    """,
     "one batch in each epoch": """
         for epoch in B<range(99)>:
             for x, y in Loader(1):
@@ -136,7 +142,7 @@ SHAPES = {
     "a generator that the steps read": """
         def read():
             yield from long
-        checks = read()
+        checks = B<read()>
         loader = B<read()>  # the data
         x, y = next(loader)
         for step in B<range(99)>:
@@ -167,6 +173,18 @@ SHAPES = {
                 for self.step in B<range(99)>:
                     self.fetch()
                     opt.step()
+        Trainer().train()
+    """,
+    "an iterator that a property makes": """
+        class Trainer:
+            @property
+            def data(self):
+                if not hasattr(self, "made"):
+                    self.made = B<iter(long)>
+                return self.made
+            def train(self):
+                for step in B<range(99)>:
+                    opt.step(next(self.data))
         Trainer().train()
     """,
     "an iterator that is made again": """
@@ -279,23 +297,19 @@ def test_a_changed_line_means_the_same(tmp_path: Path, script: str, lines: list[
 @pytest.mark.parametrize(
     ("script", "words"),
     [
-        (
-            "for a in range(9):\n for b in range(2):\n  for c in short:\n   opt.step()",
-            "train.py:1 and train.py:2 in distroml.epochs and that at train.py:3",
-        ),
         ("opt.step()\nopt.step()", "No 'for' or 'while'"),
         ("for seed in range(2):\n list(map(opt.step, long))", "No 'for' or 'while'"),
         ("data = iter(long)\nwhile x := next(data):\n opt.step()", "cannot move into a lambda"),
         ("import distroml\nfor x in distroml.batches(long):\n opt.step()", "marked already"),
     ],
-    ids=["three levels", "no loop", "hidden loop", "assignment", "marked"],
+    ids=["no loop", "hidden loop", "assignment", "marked"],
 )
 def test_no_patch_is_better_than_a_wrong_one(tmp_path: Path, script: str, words: str) -> None:
     with pytest.raises(NoPatch, match=words):
         proposal_for(tmp_path, script)
 
 
-def test_what_two_lines_leave_out_is_named(tmp_path: Path) -> None:
+def test_every_loop_and_iterator_that_may_matter_is_marked(tmp_path: Path) -> None:
     script = """
         data = iter(long)
         for task in range(3):
@@ -303,12 +317,7 @@ def test_what_two_lines_leave_out_is_named(tmp_path: Path) -> None:
                 for step in range(99):
                     opt.step(next(data))
     """
-    proposal = proposal_for(tmp_path, script)
-    assert [mark.place for mark in proposal.marks] == ["train.py:4", "train.py:3"]
-    assert [re.findall(r"train.py:\d", note) for note in proposal.notes] == [
-        ["train.py:2"],
-        ["train.py:1"],
-    ]
+    assert [mark.node.lineno for mark in proposal_for(tmp_path, script).marks] == [4, 3, 2, 1]
 
 
 LIBRARY = "def fit():\n  for epoch in range(9):\n    for x in long:\n      opt.step()\n"
@@ -323,4 +332,10 @@ def test_the_loop_of_a_framework_is_left_alone(tmp_path: Path) -> None:
 
 def test_the_loops_of_an_installed_package_are_found(tmp_path: Path) -> None:
     proposal = proposal_for(tmp_path, {"../site-packages/own.py": LIBRARY, "train.py": "fit()"})
-    assert list(proposal.changes) == [str(tmp_path / "site-packages/own.py")]
+    assert not proposal.changes
+    assert [
+        (mark.module, mark.function, mark.statement, mark.mark) for mark in proposal.stored
+    ] == [
+        ("own", "fit", "for x in long", "batches"),
+        ("own", "fit", "for epoch in range(9)", "epochs"),
+    ]

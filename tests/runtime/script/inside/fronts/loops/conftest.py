@@ -1,1 +1,1 @@
-from tests.launcher.conftest import launch  # noqa: F401
+from tests.launcher.conftest import launch, port  # noqa: F401

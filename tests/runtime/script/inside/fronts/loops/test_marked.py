@@ -22,6 +22,13 @@ def test_a_marked_iterable_is_like_the_iterable(mark):
     assert pickle.loads(pickle.dumps(mark([1]))) == [1]
 
 
+def test_a_marked_loader_is_a_loader_to_a_trainer():
+    marked = distroml.batches(loader := DataLoader(range(4), 2))
+    marked.num_workers = 2
+    assert (isinstance(marked, DataLoader), loader.num_workers) == (True, 2)
+    assert not isinstance(distroml.batches(torch.ones(2)), torch.Tensor)
+
+
 def test_numbers_stand_for_a_range():
     assert (distroml.epochs(3), distroml.epochs(torch.tensor(1), 3)) == (range(3), range(1, 3))
 
