@@ -157,7 +157,7 @@ UNDO = _feature(
     "undo",
     "Takes the run's own files back to the memory snapshot from which it resumes.",
     needs="memory",
-    observes="os.close",
+    observes="file-events os.close",
     steers="file-events file-objects os.access os.listdir os.lstat os.scandir os.stat",
 )
 REHEARSAL = _feature(
