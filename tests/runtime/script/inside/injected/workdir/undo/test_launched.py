@@ -4,13 +4,14 @@ import asyncio
 import re
 import shutil
 from pathlib import Path
+from textwrap import dedent
 
 import pytest
 import torch
 
 from distroml.client.downloads import download
 from distroml.local_cluster import LocalCluster
-from tests.launcher.launches import OURS, TORCHRUN, until
+from tests.launcher.launches import OURS, PRELUDE, TORCHRUN, until
 from tests.scripts.runs import ENVIRONMENT, PATIENT, Run
 from tests.warm.client import warm
 
@@ -116,19 +117,19 @@ def run_guarded(launch, options, kills, code=0, script=GUARDED, cwd=None, **vari
     return one
 
 
-def assert_is_whole(one, folder):
+def assert_is_whole(folder, said):
     names = sorted(path.name for path in folder.iterdir() if path.name != "script.py")
-    assert names == ["out"], one.err
+    assert names == ["out"], said
     logs = {f"rank-{rank}.log": "0\n1\n2\n3\n4\n5\n6\n7\n" for rank in range(2)}
     found = dict(files_in(folder / "out"))
-    assert sorted(found) == [*(f"{step}.pt" for step in range(8)), *logs], one.err
-    assert {name: found[name] for name in logs} == logs, one.err
+    assert sorted(found) == [*(f"{step}.pt" for step in range(8)), *logs], said
+    assert {name: found[name] for name in logs} == logs, said
 
 
 @pytest.mark.integration
 def test_restarts_get_past_a_refusal_to_overwrite_without_using_up_restarts(launch):
     one = run_guarded(launch, "--max-restarts 2", "0:3 2:6")
-    assert_is_whole(one, one.folder)
+    assert_is_whole(one.folder, one.err)
     assert one.story.count("runs once more with those hidden") == 2
     assert re.findall(r"training again from step (\d): no step repeated", one.story) == ["3", "6"]
 
@@ -139,7 +140,7 @@ def test_a_continued_run_gets_past_a_refusal_to_overwrite(launch, tmp_path):
     stops = GUARDED.replace("os.kill(os.getpid(), signal.SIGKILL)", "raise ValueError")
     first = run_guarded(launch, options, "0:4", 1, stops, ALL_CHECK="1")
     second = run_guarded(launch, options, "", 0, stops, cwd=first.folder, ALL_CHECK="1")
-    assert_is_whole(second, first.folder)
+    assert_is_whole(first.folder, second.err)
 
 
 @pytest.mark.slow
@@ -178,4 +179,19 @@ def test_a_rehearsal_of_the_guard_leaves_no_trace(launch, tmp_path, guard, await
     until(lambda: any(awaited in log and "start 0" in log for log in one.worker_logs()))
     (tmp_path / "go").touch()
     one.exits(0)
-    assert_is_whole(one, one.folder)
+    assert_is_whole(one.folder, one.err)
+
+
+@pytest.mark.slow
+async def test_a_job_gets_past_a_refusal_to_overwrite(tmp_path):
+    environment = {"KILLS": "0:3", "DISTROML_SNAPSHOT_EVERY": "1"}
+    (code := tmp_path / "code").mkdir()
+    (folder := tmp_path / "files").mkdir()
+    (code / "script.py").write_text(PRELUDE + dedent(GUARDED))
+    cluster = LocalCluster(tmp_path / "nodes", **warm(nodes=1, slots=2, arguments=PATIENT))
+    async with cluster, cluster.client() as client:
+        job = await Run.submit(cluster, client, "script.py", code, env=ENVIRONMENT | environment)
+        ended, said = await client.wait(job.job_id, 500), await job.output()
+        assert (ended["status"], ended["restarts"]) == ("COMPLETED", 1), said
+        await download(client, job.job_id, "", folder, force=True)
+    assert_is_whole(folder, said)
