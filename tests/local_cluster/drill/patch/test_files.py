@@ -39,7 +39,7 @@ def test_all_ways_to_apply_give_the_same_bytes(
     marks = {"import": f"import distroml{ending}", "open": "distroml.batches(", "close": ")"}
     proposal, folder = proposal_for(tmp_path, {"my träin.py": old}), tmp_path / "code"
     file = folder / "my träin.py"
-    output = b"before\n" + proof.diff_of(proposal, folder) + b"\nPatch  after\n"
+    output = b"before\n" + proof.diff_of(proposal) + b"\nPatch  after\n"
     results = []
     for command in (["git", "apply"], ["patch", "-p1"]):
         if shutil.which(command[0]):

@@ -270,6 +270,7 @@ class ScriptObjects:
         yield from self.optimizers.values()
         yield from self._stateful.values()
         yield from self._of_engines()
+        yield from (sys.__stdout__, sys.__stderr__)  # progress bars and loggers hold them
 
     def _ignores(self, owner: object, name: str) -> bool:
         """Return whether to skip a variable: one that is never read again or is made on demand, or a future of this process."""
