@@ -136,7 +136,7 @@ def _epochs(output: str) -> list[int]:
 
 def test_every_run_of_the_tutorial_ends_with_the_same_weights(terminal: Terminal) -> None:
     output = terminal.paste(*(f"{block}echo {END_OF_BLOCK}\n" for block in _blocks(TUTORIAL)))
-    plain, _, killed, protected, stopped, continued, report, two_hosts, with_spare, *_ = (
+    plain, _, killed, drilled, protected, stopped, continued, report, two_hosts, with_spare, *_ = (
         output.split(END_OF_BLOCK)
     )
     finished = (plain, killed, protected, continued, two_hosts, with_spare)
@@ -147,6 +147,7 @@ def test_every_run_of_the_tutorial_ends_with_the_same_weights(terminal: Terminal
     for run in (killed, protected):
         assert re.search(r"rank 1 on host \S+ was killed by SIGKILL", run)
     assert _epochs(killed).count(1) == 2
+    assert re.search(r"^Proved .*^Stored .*^RECOVERED", drilled, re.MULTILINE | re.DOTALL)
     for run in (protected, with_spare):
         assert _epochs(run).count(1) == 1
         assert int(_one(r"training again from step (\d+)", run)) > 50  # in the third epoch

@@ -44,7 +44,7 @@ class Unsupported:
     )
     NO_FRAMEWORK = Entry(
         "it does not train with Trainer, Lightning or Accelerate on several ranks",
-        "for a loop of your own, use distroml.epochs and distroml.batches",
+        "have a drill mark its loops, with 'distroml drill --mark'",
     )
     LOADER_TYPE = Entry("its loader is a {type}", "use a DataLoader")
     LOADER_OUT_OF_ORDER = Entry(
