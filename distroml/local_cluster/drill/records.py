@@ -22,12 +22,13 @@ class Record(Struct, frozen=True, kw_only=True):
     | ``outside`` | the script was stopped before it changed the file ``text``, outside of the drill's copy |
     | ``restored``, ``dropped`` | a memory snapshot was loaded, or was given up for the reason ``text`` |
     | ``differs`` | the check of a resume has found the difference ``text`` |
+    | ``missed``, ``library`` | no snapshot was taken for the reason ``text``, or an object of the package ``text`` has prevented one |
     | ``changed`` | the file or module ``text`` no longer has the code of its stored marks |
     """
 
     kind: Literal[
         "step", "kill", "end", "exit", "evaluation", "save", "pass", "outside", "restored", "dropped", "differs",
-        "changed",
+        "changed", "missed", "library",
     ]  # fmt: skip
     step: int
     """The step number, counted from 1 in each run even if the program starts from a checkpoint."""
@@ -88,6 +89,10 @@ class Run(Struct, kw_only=True):
     def told(self, kind: str) -> str:
         """Return the text of the last record of a kind, if there is one."""
         return next((record.text for record in reversed(self.records) if record.kind == kind), "")
+
+    def all_told(self, kind: str) -> set[str]:
+        """Return the texts of all records of a kind."""
+        return {record.text for record in self.records if record.kind == kind}
 
     @property
     def has_ended(self) -> bool:

@@ -88,7 +88,7 @@ class Runner:
             wants_more: makes the run write ``stacks``, and says after its ``steps`` whether to double them.
         """
         file, log = self.folder / f"{name}.jsonl", self.folder / f"{name}.log"
-        file.touch()
+        file.write_bytes(b"")  # an earlier trial may have had this name
         self.stacks.touch()
         document = dict(self.submission.document)
         document["standby"] &= kill is not None

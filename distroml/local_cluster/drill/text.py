@@ -83,6 +83,10 @@ def _rows(patch: Patch, *, is_told: bool) -> list[tuple[str, str]]:
         for mark in patch.marks
     ]
     rows = rows or [("Patch", f"{', '.join(patch.lines)}, in {patch.directory}")]
+    if patch.packages:
+        rows.append(
+            ("", f"with the objects of {', '.join(patch.packages)} copied like the script's own")
+        )
     if patch.proved:
         rows += [
             (

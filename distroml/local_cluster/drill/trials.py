@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -19,6 +20,9 @@ from distroml.local_cluster.drill.runs import Runner
 from distroml.local_cluster.drill.verdicts import Patch, Report, Verdict
 from distroml.runtime.script.inside.fronts.loops.stored.file import NAME
 from distroml.runtime.script.inside.fronts.loops.stored.reading import text_in
+
+MAX_WIDENINGS: Final = 2
+"""How often a drill adds the packages whose objects have stopped the snapshots."""
 
 
 async def compare(runner: Runner) -> tuple[Report, bytes]:
@@ -54,7 +58,7 @@ async def compare(runner: Runner) -> tuple[Report, bytes]:
     return _with(report, notes, patch), proof.diff_of(trial.found)
 
 
-@dataclass(frozen=True)
+@dataclass
 class _Trial:
     """The test of the marks that were found for an undisturbed run."""
 
@@ -71,10 +75,25 @@ class _Trial:
 
     @property
     def _new_marks(self) -> str:
-        changed = {record.text for record in self.calm.records if record.kind == "changed"}
-        return storing.merged(self.old_marks, self.found.stored, changed)
+        found, changed = self.found, self.calm.all_told("changed")
+        return storing.merged(self.old_marks, found.stored, found.packages, changed)
 
     async def prove(self, kills: list[Kill]) -> tuple[Patch, list[Run]]:
+        """Try the marks. If a library's objects stop the snapshots, try whether copying them gives the same weights."""
+        first = patch, runs = await self._try(kills)
+        for _ in range(MAX_WIDENINGS):
+            known = {*self.found.packages}
+            more = runs[-1].all_told("library") - known
+            if patch.held or not more or not self.found.stored:
+                break
+            terminal.note(
+                f"Trying again, with the objects of {', '.join(sorted(more))} in the snapshots"
+            )
+            self.found = self.found._replace(packages=sorted(known | more))
+            patch, runs = await self._try(kills)
+        return (patch, runs) if patch.held else first
+
+    async def _try(self, kills: list[Kill]) -> tuple[Patch, list[Run]]:
         """Try the kills on a marked copy, for as long as the marks hold."""
         found, calm = self.found, self.calm
         places = " and ".join(mark.place for mark in found.marks)

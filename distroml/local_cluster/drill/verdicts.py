@@ -89,6 +89,8 @@ class Patch(Struct, kw_only=True):
     """The place and the function of each change, as in ``train.py:12 distroml.epochs``."""
     marks: list[StoredMark] = []
     """The marks for the project's file, unless they are a patch."""
+    packages: list[str] = []
+    """The libraries whose objects the marked run has copied like the script's own."""
     held: bool = False
     """Whether the patch has passed its kills, and marks every loop that may go round. ``--apply`` and ``--mark`` need that."""
     proved: bool = False

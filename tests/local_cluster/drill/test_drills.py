@@ -205,6 +205,32 @@ def test_stored_marks_protect_a_submitted_job_with_no_changed_line(folder: Path)
     assert (code, report["recovery"]["kind"], report["patch"]) == (0, "from_memory", None), report
 
 
+WORLD = """
+import threading
+
+class World:
+    def __init__(self):
+        self.lock, self.position = threading.Lock(), 0.0
+
+    def move(self):
+        self.position = self.position / 2 + 1
+        return self.position
+"""
+
+
+@pytest.mark.slow
+def test_a_librarys_objects_are_copied_if_that_proves_exact(folder: Path) -> None:
+    (site := folder.with_name("site-packages")).mkdir()
+    (site / "playground.py").write_text(WORLD)
+    loop = "for step in range(99): train(torch.full((4,), world.move()))"
+    (folder / "train.py").write_text(f"import playground{LOOPS}world = playground.World()\n{loop}")
+    code, report = drill(
+        folder, f"--mark --steps 6 --no-standby --env PYTHONPATH={site} -- distroml-run train.py"
+    )
+    assert (code, report["patch"]["packages"]) == (0, ["playground"]), report
+    assert 'packages = ["playground"]' in (folder / "distroml-marks.toml").read_text()
+
+
 @pytest.mark.slow
 def test_a_patch_that_fails_its_proof_is_not_applied(folder: Path) -> None:
     source = f"{LOOPS}data = [(torch.randn(4) for _ in range(99))]\nfor epoch in range(9):\n for _ in loader: train(next(data[0]))"

@@ -43,6 +43,7 @@ def unproved(proposal: Proposal, root: Path, reason: str) -> Patch:
         directory=str(root),
         lines=[f"{mark.place} distroml.{mark.function}" for mark in proposal.marks],
         marks=list(proposal.stored),
+        packages=list(proposal.packages),
         reason=reason,
         notes=proposal.notes,
     )
@@ -114,6 +115,12 @@ def failure(calm: Run, patched: Run) -> str:
     # A start that had loaded its snapshot may have failed, and the next one used the script's own save.
     if dropped := patched.told("dropped"):
         return f"The marked program did not resume from memory: {dropped}{told}."
+    # A kill shows nothing about the steps after it, and soon after a snapshot it repeats few steps in any case.
+    missed = sorted({record.step for record in patched.records if record.kind == "missed"})
+    if len(missed) > 1 or (missed and missed[0] >= calm.steps - 1):
+        return (
+            f"The marked program took no snapshot after step {missed[0]}: {patched.told('missed')}."
+        )
     if recovery.kind != "from_memory":
         why = recovery.reason or "it gave no reason"
         return f"The marked program did not resume from memory: {why}."

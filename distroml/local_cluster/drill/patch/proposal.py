@@ -36,6 +36,8 @@ class Proposal(NamedTuple):
     """The loops around the steps that may go round, and that are left as they are."""
     stored: Sequence[StoredMark] = ()
     """The marks for the project's file, if they are to be stored and no source is to change."""
+    packages: Sequence[str] = ()
+    """The libraries whose objects are to be copied like the script's own, with stored marks."""
 
 
 def files_of(stacks: Sequence[Stack]) -> set[str]:

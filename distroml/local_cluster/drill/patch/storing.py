@@ -12,18 +12,22 @@ from distroml.runtime.script.inside.fronts.loops.stored.file import StoredMark
 from distroml.runtime.script.inside.fronts.loops.stored.reading import text_in
 
 
-def merged(old_text: str, new: Sequence[StoredMark], changed: Container[str]) -> str:
-    """Return the text of a project's file with ``new`` marks. It keeps those of the project's other programs.
+def merged(
+    old_text: str, new: Sequence[StoredMark], packages: Sequence[str], changed: Container[str]
+) -> str:
+    """Return the text of a project's file with ``new`` marks and ``packages``. It keeps those of the project's other programs.
 
     Args:
         changed: the files and modules whose marks the drilled program has found outdated.
     """
-    old: list[StoredMark] = []
+    old = file.Stored()
     with contextlib.suppress(file.Unreadable):
         old = file.parse(old_text)
     replaced = {_code_of(mark) for mark in new}
-    kept = [mark for mark in old if mark.source not in changed and _code_of(mark) not in replaced]
-    return file.text_of([*kept, *new])
+    kept = [
+        mark for mark in old.marks if mark.source not in changed and _code_of(mark) not in replaced
+    ]
+    return file.text_of([*kept, *new], [*old.packages, *packages])
 
 
 def store(root: Path, old_text: str, text: str) -> str:

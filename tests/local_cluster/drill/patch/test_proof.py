@@ -124,6 +124,16 @@ def test_a_patch_is_proved_only_beyond_the_first_round(
     assert ("first round of the loop at train.py:1" in shown(patch)) != patch.proved
 
 
+@pytest.mark.parametrize(("steps", "holds"), [([2], True), ([7, 8], False)])
+def test_snapshots_must_go_on_after_the_kill(steps: list[int], holds: bool) -> None:
+    run = restored(killed(save=5))
+    run.records += [
+        replace(run.records[0], kind="missed", step=step, text="a bar") for step in steps
+    ]
+    patch = proof.judge(proposal(), ROOT, calm(), [run], Landmarks())
+    assert (patch.held, "after step 7: a bar" in patch.reason) == (holds, not holds)
+
+
 def test_a_patch_must_hold_in_each_of_its_kills() -> None:
     runs = [restored(killed(save=5)), restored(killed("other", 5))]
     assert not proof.judge(proposal(), ROOT, calm(), runs, Landmarks()).held

@@ -418,6 +418,11 @@ class Rank:
     def _oldest_risk(self) -> Told | None:
         return next(iter(self._risks.copy().values()), None)  # other threads may report too
 
+    def note_miss(self) -> None:
+        """Tell a drill if something has kept the snapshot of the present step from being taken."""
+        if isinstance(risk := self._oldest_risk(), dict):
+            self.tell_drill("missed", risk["reason"])
+
     def is_at_risk(self, *but_for: str) -> bool:
         """Return whether an ``at_risk`` report of any other source is still active."""
         return bool(self._risks.copy().keys() - {*but_for})

@@ -352,6 +352,7 @@ class Nest:
             self._owes_summary = False
             self._training.say(f"snapshots protect {self._objects.summary()}")
         if is_step:
+            log.rank().note_miss()
             self._warm.outermost = loops[0].site and loops[0].site.lines
             self._warm.why_not_back = dry.why_not_back([loops[0], *self._others(loops)])
             self._warm.stepped()

@@ -138,6 +138,8 @@ class Variables:
             self.scan(is_thorough=False)
         self._is_scanned, watch = False, self._watch
         log.at_risk("variables", self._risk())
+        while watch.risky_packages:
+            log.rank().tell_drill("library", watch.risky_packages.pop())
         return {
             "table": watch.table.flush(),
             "logs": dict(watch.logs),

@@ -28,7 +28,11 @@ from distroml.runtime.script.inside.state.variables.readers import (
     obstacle_of,
 )
 from distroml.runtime.training.state.values.variables import members, policy
-from distroml.runtime.training.state.values.variables.encoding import encode_shell, marshalled
+from distroml.runtime.training.state.values.variables.encoding import (
+    encode_idle_bar,
+    encode_shell,
+    marshalled,
+)
 from distroml.runtime.training.state.values.variables.kinds import SCALARS, info_of
 from distroml.runtime.training.state.values.variables.search import (
     Found,
@@ -84,6 +88,8 @@ class Watch:
         self.risks: dict[Path, str] = {}
         """The changed variables that could not be restored in a replacement process, each with the reason."""
         self.risk_types: dict[Path, type] = {}
+        self.risky_packages: set[str] = set()
+        """The libraries whose objects have been among the risks."""
         self.late: list[Path] = []
         """The variables in which the last scan found a change that may date from an earlier step."""
         self.changed: list[Path] = []
@@ -207,6 +213,8 @@ class Watch:
         watched.constant = value if is_constant(value) else _NOTHING
         if entry and variable.in_library and info_of(type(value)).kind != "generator":
             return entry._replace(parts=None, obstacle=IN_LIBRARY)
+        if entry and entry.obstacle and origin == "training" and (bar := encode_idle_bar(value)):
+            return entry._replace(parts=[bar], obstacle="")
         return entry
 
     def _read(
@@ -314,6 +322,11 @@ class Watch:
                 return
         elif entry.obstacle and not is_initial:
             self.risks[path], self.risk_types[path] = entry.obstacle, type(variable.value)
+            holders = (found.owners.get(path[:end]) for end in range(2, len(path)))
+            infos = [info_of(type(value)) for value in (*holders, variable.value)]
+            self.risky_packages |= {
+                info.package for info in infos if info.kind == "library" and policy.is_watched(info)
+            }
         elif entry.form == "state" and not (watched.initial or is_initial):
             self.risks[path] = "is a library's object that a new process would not have made"
         self.table.put(path, entry)

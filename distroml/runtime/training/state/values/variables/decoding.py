@@ -175,6 +175,9 @@ class _Decoder:
         native.set_generator_state(instance, state)
         return self._with(instance, attributes)
 
+    def _bar(self, name: Any) -> object:
+        return self.value(name)(disable=True)
+
     def _enum(self, name: Any, member: str | None, number: int | None) -> object:
         cls = self.value(name)
         return cls[member] if number is None else cls(number)

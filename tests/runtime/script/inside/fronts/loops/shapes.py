@@ -532,6 +532,8 @@ def makes_a_bar_at_its_top():
             trainer.bar.update()
         trainer.bar = None
         trainer.evaluate(epoch)
+        trainer.closed_bar = tqdm(trainer.results)
+        trainer.closed_bar.close()
     trainer.results += [meter.total for meter in meters.values()]
     return trainer
 

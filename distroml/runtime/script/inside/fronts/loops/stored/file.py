@@ -50,13 +50,17 @@ class StoredMark(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
         return self.file or self.module
 
 
-class _Document(Struct, forbid_unknown_fields=True):
-    version: int
+class Stored(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The contents of a project's file."""
+
+    version: int = VERSION
+    packages: list[str] = []
+    """The libraries whose objects a snapshot copies like the script's own, since a drill has shown that to be exact."""
     marks: list[StoredMark] = []
 
 
-def parse(text: str) -> list[StoredMark]:
-    """Return the marks in what ``reading.text_in`` has returned.
+def parse(text: str) -> Stored:
+    """Return the contents of what ``reading.text_in`` has returned.
 
     Raises:
         Unreadable: the text is not valid, or is of a later release.
@@ -64,19 +68,24 @@ def parse(text: str) -> list[StoredMark]:
     if text.startswith(PROBLEM):
         raise Unreadable(text.removeprefix(PROBLEM))
     try:
-        if not (table := tomllib.loads(text)):
-            return []
+        table = tomllib.loads(text)
         if (version := table.get("version", VERSION)) != VERSION:
             raise Unreadable(f"it has version {version}, and this release reads version {VERSION}")
-        document: _Document = convert(table, _Document)
+        stored: Stored = convert(table, Stored)
     except (tomllib.TOMLDecodeError, msgspec.ValidationError) as error:
         raise Unreadable(str(error)) from None
-    return document.marks
+    return stored
 
 
-def text_of(marks: Iterable[StoredMark]) -> str:
-    """Return the text of a file with these marks."""
+def text_of(marks: Iterable[StoredMark], packages: Iterable[str] = ()) -> str:
+    """Return the text of a file with these contents."""
     lines = [_HEAD, f"version = {VERSION}"]
+    if names := sorted(set(packages)):
+        lines += [
+            "",
+            "# Snapshots copy the objects of these packages like your own.",
+            f"packages = {json.dumps(names)}",
+        ]
     for mark in marks:
         fields = msgspec.structs.asdict(mark).items()
         lines += ["", "[[marks]]"]

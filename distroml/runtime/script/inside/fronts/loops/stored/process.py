@@ -37,18 +37,18 @@ class Marks:
     def __init__(self, text: str, folder: str, after_import: AfterImport) -> None:
         global current
         current, self._folder, self._after_import = self, folder, after_import
-        self._marks: list[StoredMark] = []
+        self.stored = file.Stored()
         self.packages: set[str] = set()
         """The packages whose code has been marked."""
         self._is_off = self._has_begun = False
         try:
-            self._marks = file.parse(text)
+            self.stored = file.parse(text)
         except file.Unreadable as error:
             self._turn_off(NotMarked.UNREADABLE_FILE(problem=error))
 
     def code_of(self, module: str, path: str) -> CodeType | None:
         """Return the marked code of the module in a file, or None if it is to run as it is."""
-        marks = [mark for mark in self._marks if self._is_in(mark, module, path)]
+        marks = [mark for mark in self.stored.marks if self._is_in(mark, module, path)]
         if not marks:
             return None
         try:
@@ -131,7 +131,7 @@ def _is_to_mark(value: object) -> bool:
         return False
     if current is None or not current.begin():
         return False
-    _count_as_script(frozenset(current.packages))
+    _count_as_script(frozenset((*current.packages, *current.stored.packages)))
     return True
 
 

@@ -23,7 +23,7 @@ digest = "27eefeb95c470df6"
 
 def read(folder, data):
     (folder / file.NAME).write_bytes(data)
-    return file.parse(text_in(folder))
+    return file.parse(text_in(folder)).marks
 
 
 def test_a_file_of_version_1_still_names_its_code(tmp_path):
@@ -60,8 +60,10 @@ def test_what_is_wrong_is_named(tmp_path, data, words):
 
 def test_a_drill_keeps_the_marks_of_other_programs_and_drops_outdated_ones():
     other, outdated, own = (marks_in(SOURCE, module=name) for name in ("other", "old", "own"))
-    text = storing.merged(file.text_of([*other, *outdated, *own]), own, changed={"old"})
-    assert file.parse(text) == [*other, *own]
+    text = storing.merged(
+        file.text_of([*other, *outdated, *own], ["a"]), own, ["b"], changed={"old"}
+    )
+    assert file.parse(text) == file.Stored(packages=["a", "b"], marks=[*other, *own])
 
 
 def test_a_file_that_was_edited_during_the_drill_stays(tmp_path):
