@@ -290,8 +290,8 @@ def _why_it_restarts(
 
 def _best_change(generation: Generation, scripts: list[ScriptFact]) -> str:
     """Return the change that protects a script best, if it restarts from its own saves so far."""
-    if not any(script.has_framework for script in scripts):
-        library = next((script.library for script in scripts if script.library), "")
+    library = next((script.library for script in scripts if script.library), "")
+    if library or not any(script.has_framework for script in scripts):
         loops = f"the loops of the package {library}" if library else "its loops"
         command = "this command" if scripts[0].is_launched else "its command"
         return f"to lose fewer steps, have a drill mark {loops}: run {command} once after 'distroml drill --mark --'"

@@ -45,7 +45,8 @@ if TYPE_CHECKING:
     from .workdir.unread_saves import UnreadSaves
 
 MAX_UNTOLD_STEPS = 16
-_FRAMEWORKS = ("transformers.trainer", "lightning.pytorch.", "pytorch_lightning.", "accelerate.")
+_TRAINERS = ("transformers.trainer", "lightning.pytorch.", "pytorch_lightning.")
+_FRAMEWORKS = (*_TRAINERS, "accelerate.")
 _NEEDED_AT_RELEASE = (
     "ctypes",
     "fcntl",
@@ -600,7 +601,7 @@ class Rank:
             self._wait("trains")
             if is_first:
                 now_ns = time.clock_gettime_ns(line.FILE_CLOCK)
-                shape = _needs_resume_argument(), _has_framework(), callers.library_with_loops()
+                shape = _needs_resume_argument(), _has_framework(), _library_to_mark()
                 self._line.tell("Trains", now_ns, *shape)
                 launchers.note_rank()
                 if self._recorder is not None and line.FROM_MEMORY in os.environ:
@@ -642,9 +643,14 @@ def _needs_resume_argument() -> bool:
     return in_trainer
 
 
-def _has_framework() -> bool:
+def _has_framework(prefixes: tuple[str, ...] = _FRAMEWORKS) -> bool:
     """Return whether Trainer, Lightning's Trainer or Accelerate makes this step."""
-    return any(callers.module_of(frame).startswith(_FRAMEWORKS) for frame in callers.frames())
+    return any(callers.module_of(frame).startswith(prefixes) for frame in callers.frames())
+
+
+def _library_to_mark() -> str:
+    """Return the installed package whose loop makes this step, unless that is a loop which ``--in-place`` protects."""
+    return "" if _has_framework(_TRAINERS) else STEPS.safely(callers.library_with_loops) or ""
 
 
 def _with_detachable_groups(meet: Callable[..., Any]) -> Callable[..., Any]:

@@ -376,7 +376,12 @@ class Nest:
             return END
         if loop.unchecked_items and expected is not None:
             self._check_number(loop, item, expected)
-        if type(item) is int and not self._is_dormant and not self._warm.is_dry:
+        if (
+            type(item) is int
+            and cursor.may_number
+            and not self._is_dormant
+            and not self._warm.is_dry
+        ):
             self._training.verifier.counted(cursor.name, cursor.count, item)
         if not loop.is_epochs and (
             profile.trains or not self._has_trained or self._awaits_first_step

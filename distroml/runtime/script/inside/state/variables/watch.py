@@ -27,9 +27,9 @@ from distroml.runtime.script.inside.state.variables.readers import (
     allowance,
     obstacle_of,
 )
+from distroml.runtime.script.inside.state.variables.remakes import remake_of
 from distroml.runtime.training.state.values.variables import members, policy
 from distroml.runtime.training.state.values.variables.encoding import (
-    encode_idle_bar,
     encode_shell,
     marshalled,
 )
@@ -213,8 +213,9 @@ class Watch:
         watched.constant = value if is_constant(value) else _NOTHING
         if entry and variable.in_library and info_of(type(value)).kind != "generator":
             return entry._replace(parts=None, obstacle=IN_LIBRARY)
-        if entry and entry.obstacle and origin == "training" and (bar := encode_idle_bar(value)):
-            return entry._replace(parts=[bar], obstacle="")
+        if entry and entry.obstacle and origin == "training":
+            remake = remake_of(value, found, self.apart, scan.refer)
+            return entry if remake is None else entry._replace(parts=[remake], obstacle="")
         return entry
 
     def _read(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import builtins
+import copy
 import functools
 import importlib
 import marshal
@@ -174,6 +175,14 @@ class _Decoder:
             base.__init__(instance, getattr(np.random, pickle.loads(state)["bit_generator"])())
         native.set_generator_state(instance, state)
         return self._with(instance, attributes)
+
+    def _object(self, name: Any, attributes: bytes) -> object:
+        instance = self._record(name, {})
+        vars(instance).update(decode(attributes, find=self._reference))
+        return instance
+
+    def _copy(self, original: Any) -> object:
+        return copy.deepcopy(self.value(original))
 
     def _bar(self, name: Any) -> object:
         return self.value(name)(disable=True)

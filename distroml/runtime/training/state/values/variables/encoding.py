@@ -93,15 +93,6 @@ def encode_empty(container: object, refer: Refer) -> Encoded:
     return encoder.finish(encoder.container(container, [], MAX_DEPTH))
 
 
-def encode_idle_bar(value: object) -> bytes | None:
-    """Encode a silent stand-in for a progress bar of tqdm's that feeds no loop, or return None for any other value."""
-    if "tqdm.tqdm" not in info_of(type(value)).ancestors or info_of(type(value)).is_users:
-        return None
-    attributes = members.attributes_of(value)
-    is_idle = attributes.get("disable") or attributes.get("iterable") is None
-    return marshalled(("bar", ("class", *name_of(type(value))))) if is_idle else None
-
-
 def marshalled(value: Any) -> bytes:
     """Marshal a value in the last format that does not depend on which objects are shared."""
     return marshal.dumps(value, 2)

@@ -4,6 +4,7 @@
 appends the updates that it makes and the samples that it loads.
 """
 
+import copy
 import gc
 import itertools
 import os
@@ -508,6 +509,19 @@ def made_in_first_step():
     return trainer
 
 
+def skips_to_its_save():
+    """Reads past the batches of its own save before its loop, as litgpt did."""
+    trainer, mark = Trainer(), distroml.batches
+    data = iter(DataLoader(Samples(EPOCHS * BATCHES * SIZE), SIZE, shuffle=True))
+    for _ in range(torch.load("step.pt") if os.path.exists("step.pt") else 0):
+        next(data)
+    for batch in mark(data):
+        trainer.train(batch)
+        if trainer.step == 5 and dist.get_rank() == 0:
+            torch.save(trainer.step, "step.pt")
+    return trainer
+
+
 def one_pass_for_all_epochs():
     trainer = Trainer()
     loader = DataLoader(Samples(EPOCHS * BATCHES * SIZE), SIZE, shuffle=True)
@@ -535,6 +549,23 @@ def makes_a_bar_at_its_top():
         trainer.closed_bar = tqdm(trainer.results)
         trainer.closed_bar.close()
     trainer.results += [meter.total for meter in meters.values()]
+    return trainer
+
+
+def evaluation_makes_objects():
+    """Its first evaluation makes a loader, and each one keeps a copy of the DDP model."""
+    trainer = Trainer()
+    trainer.validation = trainer.best = None
+    for epoch in distroml.epochs(range(EPOCHS)):
+        for batch in distroml.batches(trainer.loader):
+            trainer.train(batch)
+        if trainer.validation is None:
+            trainer.validation = DataLoader(Samples(6), 3, shuffle=True)
+        trainer.evaluate(epoch)
+        if epoch < EPOCHS - 1:
+            trainer.best = copy.deepcopy(trainer.model)
+    trainer.results += [tensor.tolist() for tensor in trainer.best.state_dict().values()]
+    trainer.best = None
     return trainer
 
 

@@ -105,6 +105,11 @@ class Cursor:
         return wrappers.has_own_code(self.iterable)
 
     @property
+    def may_number(self) -> bool:
+        """Whether its items may number the rounds, unlike those that stand for a ``while`` loop."""
+        return type(self.iterable) is not _CALLS
+
+    @property
     def next_number(self) -> int | None:
         """The item that would continue its evenly spaced numbers, if it is known to have such."""
         numbers = self._numbers
@@ -296,7 +301,7 @@ class Cursor:
         return not is_short or all(source.is_passed_on for source in sources)
 
     def _numbers_from(self, first: object) -> Numbers | None:
-        if type(first) is not int or type(self.iterable) is _CALLS:
+        if type(first) is not int or not self.may_number:
             return None
         if type(self.iterable) is range:
             stride = self.iterable.step

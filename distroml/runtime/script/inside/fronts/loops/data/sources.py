@@ -49,6 +49,8 @@ class SavedSource(NamedTuple):
     length: int | None
     offset: int = 0
     """The number of batches that earlier loops or steps had taken from the first pass. ``opening`` is after them."""
+    preloaded: int | None = None
+    """The number of batches that had been taken from that pass when the loop began, if it is known."""
 
 
 class Source:
@@ -62,6 +64,7 @@ class Source:
         with suppress(Exception):  # the script's sampler may raise anything
             self.length = length_of(self.tracker.loader())
         self._offset = first.count if first.is_claimed or first.is_held else 0
+        self._preloaded: int | None = first.count
         self.is_steady = True
         self.is_passed_on = True
         """Whether the items contain the loader's own batches, so that no wrapper computes anything from them."""
@@ -133,12 +136,24 @@ class Source:
         now = self.tracker.state_dict() if skips else None
         draws = list(self._draws)[-self._held :] if skips and not self._is_direct else []
         return SavedSource(
-            self._opening, self._earlier, self._held, draws, now, self.length, self._offset
+            self._opening,
+            self._earlier,
+            self._held,
+            draws,
+            now,
+            self.length,
+            self._offset,
+            self._preloaded,
         )
 
     def replay(self, saved: SavedSource) -> None:
         """Make the following reads lead to the ``saved`` position."""
         self._saved, self._opening = saved, saved.opening
+        self._preloaded = saved.preloaded
+        if (
+            saved.preloaded is not None
+        ):  # a script that has loaded its own save may have skipped more
+            self._pass.count = saved.preloaded
         if saved.offset or self._offset:
             self._total = self._offset = self._pass.count = saved.offset
             self._is_moved = True
