@@ -24,7 +24,7 @@ class Frame(Struct, frozen=True, kw_only=True):
     iterators: dict[str, int | str]
     """The variables and attributes that hold iterators, with texts like those of ``values``."""
     passes: tuple[str, ...]
-    """Those of them that hold the iterator of a ``DataLoader``."""
+    """The names among the ``iterators`` that hold a pass over a ``DataLoader``."""
     owners: dict[str, tuple[str, str]]
     """The file and the module with the class of each object whose attribute is among them."""
 

@@ -131,7 +131,7 @@ def library_with_loops() -> str:
         path, package = frame.f_code.co_filename, module_of(frame).partition(".")[0]
         if package == "torch" or is_standard(path) or is_own_file(path):
             continue
-        jumps = (one for one in dis.get_instructions(frame.f_code) if one.opcode in kinds)
+        jumps = (jump for jump in dis.get_instructions(frame.f_code) if jump.opcode in kinds)
         loops = {jump.argval for jump in jumps if jump.argval <= frame.f_lasti < jump.offset}
         owner = package if is_library(path) and package != "__main__" else ""
         counts[owner] = counts.get(owner, 0) + len(loops)

@@ -1,10 +1,11 @@
 """Encodes how a new process makes certain objects that cannot be copied, if the training has made them.
 
-Their digests stay those of opaque objects, so a process that has one already keeps its own.
+Apart from logs, their digests stay those of opaque objects, so a process that has one already keeps its own.
 """
 
 from __future__ import annotations
 
+import io
 from typing import Any
 
 from torch.nn.parallel import DistributedDataParallel
@@ -24,6 +25,18 @@ def remake_of(value: Any, found: Found, apart: Apart, refer: Refer) -> bytes | N
     if type(value) is DistributedDataParallel:
         return _copy_of_model(value, found, apart)
     return _idle_bar(value)
+
+
+def reopening_of(value: Any) -> bytes | None:
+    """Return the encoding of a log that is open for appending, as its path, or None for any other value."""
+    if (
+        type(value) is not io.TextIOWrapper
+        or value.closed
+        or getattr(value, "mode", "") not in ("a", "a+")
+    ):
+        return None
+    options = value.mode, value.encoding, value.errors, value.line_buffering
+    return marshalled(("log", value.name, *options)) if type(value.name) is str else None
 
 
 def _loader(loader: DataLoader[Any], refer: Refer) -> bytes | None:

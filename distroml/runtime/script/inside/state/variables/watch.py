@@ -27,7 +27,7 @@ from distroml.runtime.script.inside.state.variables.readers import (
     allowance,
     obstacle_of,
 )
-from distroml.runtime.script.inside.state.variables.remakes import remake_of
+from distroml.runtime.script.inside.state.variables.remakes import remake_of, reopening_of
 from distroml.runtime.training.state.values.variables import members, policy
 from distroml.runtime.training.state.values.variables.encoding import (
     encode_shell,
@@ -110,7 +110,7 @@ class Watch:
         self._keys: dict[Path, list[members.Key]] = {}
         self._costs_us: list[float] = []
         self._initial_bytes = 0
-        self._is_plain = is_plain
+        self._is_plain, self._ends_top = is_plain, False
         self._made_at_top: dict[Path, tuple[Path, Callable[[], object]]] = {}
         """The values that cannot be copied and that the top of a later round has made, each with the new object that has it."""
 
@@ -128,7 +128,7 @@ class Watch:
         ``origin_of`` returns the phase, such as setup or training, to which a variable's change is attributed. A scan
         ``ends_top`` if only the top of a round has run since the last one, which a restart would run again.
         """
-        old_homes = self.search.homes
+        old_homes, self._ends_top = self.search.homes, ends_top
         found = self.search.run(roots)
         homes, apart = found.homes, self.apart
         # The objects that the search has found are encoded as references, not copies.
@@ -152,7 +152,7 @@ class Watch:
                 origin = "top"  # its module or class was unreachable in earlier scans
             entry = self._describe(variable, watched, origin, found, scan)
             last = self.table.entries.get(path)
-            if entry and not (last and last.digest == entry.digest and last.form == entry.form):
+            if entry and not (last and _is_same(last, entry)):
                 entry = self._dated(entry, variable, old_homes)
                 if ends_top and entry.obstacle:
                     entry = self._dated_at_top(entry, variable, old_homes, found)
@@ -202,6 +202,8 @@ class Watch:
             entry = Entry("alias", origin, home)
         elif path not in found.owners and self.can_restore(value):
             entry = Entry("alias", origin, ITERATOR)
+        elif self._is_late(watched, origin) and (reopening := reopening_of(value)):
+            entry = Entry("value", origin, reopening, [reopening])
         elif path in found.owners:
             is_plain = info_of(type(value)).kind == "library" and self._is_plain(value)
             shell = encode_shell(value, scan.refer, is_plain=is_plain)
@@ -217,6 +219,11 @@ class Watch:
             remake = remake_of(value, found, self.apart, scan.refer)
             return entry if remake is None else entry._replace(parts=[remake], obstacle="")
         return entry
+
+    def _is_late(self, watched: _Watched, origin: Origin) -> bool:
+        """Return whether a value that cannot be copied would be missing in a new process, since a step has made it."""
+        is_made_early = watched.initial is not None and bool(watched.initial.obstacle)
+        return origin == "training" and not (is_made_early or self._ends_top)
 
     def _read(
         self, variable: Variable, watched: _Watched, origin: Origin, scan: Scan
@@ -395,6 +402,12 @@ def state_of(value: Any) -> object:
         return value.state_dict()
     except Exception:
         return value
+
+
+def _is_same(last: Entry, entry: Entry) -> bool:
+    # The digest of an object that a new process makes again says nothing about its options.
+    has_other_options = last.form == "shell" and not last.obstacle and last.parts != entry.parts
+    return last.digest == entry.digest and last.form == entry.form and not has_other_options
 
 
 def _weakly(value: object) -> Callable[[], object]:

@@ -184,6 +184,9 @@ class _Decoder:
     def _copy(self, original: Any) -> object:
         return copy.deepcopy(self.value(original))
 
+    def _log(self, path: str, mode: str, encoding: str, errors: str, by_line: bool) -> object:
+        return open(path, mode, 1 if by_line else -1, encoding, errors)
+
     def _bar(self, name: Any) -> object:
         return self.value(name)(disable=True)
 

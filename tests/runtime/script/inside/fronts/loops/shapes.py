@@ -14,6 +14,7 @@ import sys
 import sysconfig
 import time
 import types
+from pathlib import Path
 
 import numpy as np
 import torch
@@ -553,7 +554,7 @@ def makes_a_bar_at_its_top():
 
 
 def evaluation_makes_objects():
-    """Its first evaluation makes a loader, and each one keeps a copy of the DDP model."""
+    """Its first evaluation makes a loader and opens a log, and each one keeps a copy of the DDP model."""
     trainer = Trainer()
     trainer.validation = trainer.best = None
     for epoch in distroml.epochs(range(EPOCHS)):
@@ -561,11 +562,15 @@ def evaluation_makes_objects():
             trainer.train(batch)
         if trainer.validation is None:
             trainer.validation = DataLoader(Samples(6), 3, shuffle=True)
+            trainer.log = open(f"{dist.get_rank()}.log", "a")  # noqa: SIM115
+        print(epoch, file=trainer.log)
         trainer.evaluate(epoch)
         if epoch < EPOCHS - 1:
             trainer.best = copy.deepcopy(trainer.model)
     trainer.results += [tensor.tolist() for tensor in trainer.best.state_dict().values()]
     trainer.best = None
+    trainer.log.close()
+    trainer.results.append(Path(trainer.log.name).read_text().split())
     return trainer
 
 

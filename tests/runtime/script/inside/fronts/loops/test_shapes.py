@@ -26,7 +26,7 @@ PROTECTED = {
     "skips_to_its_save": "step:8",
     "one_pass_for_all_epochs": "step:6 step:9 evaluation:1",
     "makes_a_bar_at_its_top": "step:6 step:14",
-    "evaluation_makes_objects": "step:8 step:14",
+    "evaluation_makes_objects": "step:8 evaluation:1 step:14",
     "reshuffles": "step:8",
     "stateful_loader": "step:8",
     "with_accelerate": "step:4",

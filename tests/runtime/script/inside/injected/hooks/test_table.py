@@ -78,6 +78,7 @@ def test_turning_a_feature_off_turns_off_those_that_need_it():
     assert switches.turned_off("Memory, watch") == [
         "watch",
         "memory",
+        "marks",
         "undo",
         "rehearsal",
         "in-place",

@@ -116,17 +116,17 @@ def watch(is_needed: Callable[[], bool] = lambda: True) -> None:
 
 def held_trackers() -> list[Batches]:
     """Return the trackers of the unfinished passes that snapshots have found in variables."""
-    return [one.tracker for one in list(_current.values()) if one.is_held and not one.has_ended]
+    held = (current for current in list(_current.values()) if current.is_held)
+    return [current.tracker for current in held if not current.has_ended]
 
 
 def kept_by_loaders() -> list[tuple[object, str, Pass]]:
     """Return each loader that has its current pass in an attribute, with that attribute's name and the pass."""
-    loaders = ((one.tracker.loader(), one) for one in list(_current.values()))
     return [
-        (loader, name, one)
-        for loader, one in loaders
-        for name, value in vars(loader).items()
-        if value is one
+        (current.tracker.loader(), name, current)
+        for current in list(_current.values())
+        for name, value in vars(current.tracker.loader()).items()
+        if value is current
     ]
 
 
