@@ -44,7 +44,7 @@ from distroml.spec.frameworks.torchrun import Line
 
 TICK_S: Final = 0.25
 _NOT_HELD: Final = (
-    "--state-dir keeps nothing of this script; use distroml.epochs and distroml.batches in its loop, "
+    "--state-dir keeps nothing of this script; mark its loops with 'distroml drill --mark', "
     "or add --in-place for Trainer, Lightning and Accelerate"
 )
 

@@ -3,19 +3,24 @@
 from __future__ import annotations
 
 import functools
+import json
 import os
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
+from pathlib import Path
 from types import CodeType
 from typing import Any, Final, Literal
 
+from distroml.model.jobs.evidence.sentences import REFUSES
 from distroml.model.layout.obstacles import NotMarked, Obstacle
+from distroml.model.reports import MISCONFIGURED_EXIT
 from distroml.runtime.script.inside import log
 from distroml.runtime.script.inside.fronts.loops.marked import Marked
 from distroml.runtime.script.inside.fronts.loops.options import Options
 from distroml.runtime.script.inside.fronts.loops.stored import file, rewriting
 from distroml.runtime.script.inside.fronts.loops.stored.file import StoredMark
+from distroml.runtime.script.inside.injected import line
 from distroml.runtime.script.inside.injected.drill.rounds import parse
 from distroml.runtime.script.inside.injected.hooks.features import say
 
@@ -95,11 +100,23 @@ class Marks:
 
     def _turn_off(self, obstacle: Obstacle) -> None:
         self._is_off, log.rank().has_stored_marks = True, False
+        # Unmarked, it would train from its beginning over the outputs of the run that it is to continue.
+        has_state = {line.LAUNCHER, line.STATE_SOCKET, line.FROM_MEMORY} <= os.environ.keys()
         if (
             os.environ.get("LOCAL_RANK", "0") == "0"
             and "--multiprocessing-fork" not in sys.orig_argv
         ):
-            say(f"the script runs without the marks of {file.NAME}: {obstacle}")
+            say(
+                _refusal(obstacle)
+                if has_state
+                else f"the script runs without the marks of {file.NAME}: {obstacle}"
+            )
+        if has_state:
+            with log.unseen(), suppress(KeyError, OSError):
+                Path(os.environ["TORCHELASTIC_ERROR_FILE"]).write_text(
+                    json.dumps({"message": REFUSES})
+                )
+            os._exit(MISCONFIGURED_EXIT)  # an exception would run the script's handlers
 
 
 current: Marks | None = None
@@ -123,6 +140,13 @@ def iterator(function: Function, value: Any) -> Any:
 def endless() -> Iterator[int]:
     """Return what a marked ``while`` loop iterates."""
     return iter(int, 1)
+
+
+def _refusal(obstacle: Obstacle) -> str:
+    return (
+        f"the saved state needs the marks of {file.NAME}, but {obstacle}. Then run this command again. "
+        "To start afresh, name another --state-dir."
+    )
 
 
 def _is_to_mark(value: object) -> bool:

@@ -215,7 +215,10 @@ def _streamed(function: Function, name: str, decode: Function, takes_paths: bool
             for subscription in later:
                 if subscription.is_active and subscription.after is not None:
                     subscription.feature.safely(subscription.after, event)
-            return event.result
+            # A policy's function may refer to the event. In that cycle, a file that the script drops without closing it
+            # would stay open, and the collector would then discard its buffer.
+            result, event.result, event.function = event.result, None, function
+            return result
         except BaseException as error:
             error.__traceback__ = error.__traceback__ and error.__traceback__.tb_next
             raise

@@ -145,6 +145,47 @@ def test_an_upgrade_is_named_and_the_run_goes_on_unmarked(launch, tmp_path):
     assert "Coach.events() of coach has changed since the drill" in one.err
 
 
+STOPS = """
+import os, signal, time, torch
+model = torch.nn.Linear(2, 1)
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+open("steps.txt", "w").write("steps")
+for step in range(6):  # batches
+    model(torch.ones(2)).sum().backward()
+    optimizer.step()
+    open("last.txt", "w").write(str(step))
+    assert open("last.txt").read() == str(step)
+    open("steps.txt", "a").write(f" {step}")
+    if step == 3 and "STOP" in os.environ:
+        raise SystemExit(3)
+"""
+
+
+@pytest.mark.integration
+def test_a_saved_state_waits_for_new_marks_after_an_edit(launch, tmp_path):
+    """Its script also leaves the closing of its files to Python, which must lose nothing."""
+
+    def run(source, marked, code, **variables):
+        (tmp_path / "stops.py").write_text(source)
+        (tmp_path / file.NAME).write_text(file.text_of(marks_in(marked, file="stops.py")))
+        variables["DISTROML_SNAPSHOT_EVERY"] = "1"
+        one = launch(
+            "--no-standby --state-dir state --accept-changes stops.py",
+            "",
+            cwd=tmp_path,
+            env=variables,
+        )
+        one.exits(code)
+        return one.err
+
+    longer = STOPS.replace("range(6)", "range(8)")
+    run(STOPS, STOPS, 1, STOP="1")
+    assert "the saved state needs the marks" in run(longer, STOPS, 1)
+    assert (tmp_path / "steps.txt").read_text() == "steps 0 1 2 3"
+    assert "the state of step 3 comes from" in run(longer, longer, 0)
+    assert (tmp_path / "steps.txt").read_text() == "steps 0 1 2 3 4 5 6 7"
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("difference", ["file", "release"])
 def test_hosts_that_differ_are_all_marked_or_all_unmarked(launch, tmp_path, port, difference):
@@ -191,5 +232,6 @@ def test_without_marks_the_advice_names_the_package_and_the_drill(launch, tmp_pa
         )
     )
     one = launch(f"--no-standby {script.name}", "", **options)
-    until(lambda: "drill --mark" in one.story)
-    assert "the loops of the package coach" in one.story
+    advice = until(lambda: re.search("have a drill.*", str(one.job().get("protection"))))[0]
+    assert "the loops of the package coach" in advice
+    assert "distroml drill --mark" in advice
