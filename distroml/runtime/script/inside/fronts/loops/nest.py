@@ -359,10 +359,10 @@ class Nest:
 
     def _needs_top_of_epoch(self, loop: Loop) -> bool:
         """Return whether a restart could not resume between two epochs, since the code at their top makes a part of the state."""
-        has_inner = any(self._profiles[lines].trains for lines in loop.arrivals)
-        start, variables = loop.start, self._objects.variables
-        own = has_inner and start is not None and not variables.can_skip_from(start)
-        return self._training.holds_for_any(own)
+        if not any(self._profiles[lines].trains for lines in loop.arrivals):
+            return False
+        can_skip = loop.start is None or self._objects.variables.can_skip_from(loop.start)
+        return self._training.holds_for_any(not can_skip)
 
     def _fetch(self, loop: Loop, profile: LoopProfile) -> Any:
         variables, cursor = self._objects.variables, loop.cursor
@@ -374,15 +374,8 @@ class Nest:
         item = cursor.fetch(is_checked=loop.is_epochs)
         if item is END:
             return END
-        if loop.unchecked_items and expected is not None:
+        if not (self._is_dormant or self._warm.is_dry) and cursor.may_number:
             self._check_number(loop, item, expected)
-        if (
-            type(item) is int
-            and cursor.may_number
-            and not self._is_dormant
-            and not self._warm.is_dry
-        ):
-            self._training.verifier.counted(cursor.name, cursor.count, item)
         if not loop.is_epochs and (
             profile.trains or not self._has_trained or self._awaits_first_step
         ):
@@ -397,10 +390,14 @@ class Nest:
             loop.before_body = variables.mark()
         return item
 
-    def _check_number(self, loop: Loop, item: object, expected: int) -> None:
-        """Say so if a loop that has been resumed repeats or skips a number. That may show only after the first step."""
+    def _check_number(self, loop: Loop, item: object, expected: int | None) -> None:
+        """Show a loop's number to the verifier, and say so if a resumed loop repeats or skips one in a later round."""
+        if type(item) is int:
+            self._training.verifier.counted(loop.cursor.name, loop.cursor.count, item)
+        if not loop.unchecked_items or expected is None:
+            return
         loop.unchecked_items -= 1
-        if item != expected:
+        if type(item) is int and item != expected:
             change = NotResumed.OTHER_NUMBER(loop=loop.cursor.name, item=item, expected=expected)
             log.rank().tell_drill("differs", change.reason)
             self._training.say(

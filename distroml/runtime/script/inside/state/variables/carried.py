@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 import time
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Any
 
@@ -34,8 +34,9 @@ from distroml.runtime.script.inside.state.variables.readers import TOO_LARGE
 from distroml.runtime.script.inside.state.variables.restoring import Restoration
 from distroml.runtime.script.inside.state.variables.watch import Watch, form_of, state_of
 from distroml.runtime.training.state.values.variables.decoding import scope_named
+from distroml.runtime.training.state.values.variables.kinds import info_of
 from distroml.runtime.training.state.values.variables.members import members_of
-from distroml.runtime.training.state.values.variables.policy import Apart, reference_to
+from distroml.runtime.training.state.values.variables.policy import Apart, is_stream, reference_to
 from distroml.runtime.training.state.values.variables.search import Found, Path, spelled
 from distroml.runtime.training.state.values.variables.user_code import globals_of
 from distroml.runtime.training.torch_compat import is_of_fsdp
@@ -204,17 +205,23 @@ class Variables:
             self._watch.iterators = {}
 
     def go_back_to(
-        self, mark: Mark, state: dict[str, Any] | None = None, but: Container[Path] = ()
+        self, mark: Mark, state: dict[str, Any] | None = None, but: Collection[Path] = ()
     ) -> None:
         """Restore as many variables as possible to another process's ``mark``.
 
         Args:
             state: a later state of that process. It serves for large values, and for all that is within ``but``.
         """
-        later = entries_in(state["table"]) if state else {}
+        later, marked = entries_in(state["table"]) if state else {}, _entries_at(mark)
+        large = {
+            path for path, entry in marked.items() if entry.parts is None and entry.form != "alias"
+        }
+        # A dataset's cache must agree with its index of that cache, so both are from one moment.
+        mixed = (path for path in large & later.keys() if later[path].digest != marked[path].digest)
+        but = {*but, *self._datasets_with(mixed)}
         entries = {
-            path: later.get(path, entry) if entry.parts is None and entry.form != "alias" else entry
-            for path, entry in _entries_at(mark).items()
+            path: later.get(path, entry) if path in large else entry
+            for path, entry in marked.items()
             if not is_within(path, but)
         }
         entries |= {path: entry for path, entry in later.items() if is_within(path, but)}
@@ -280,6 +287,13 @@ class Variables:
         ):
             if paths:
                 say(f"distroml: {text.format(_named(paths))}")
+
+    def _datasets_with(self, paths: Iterable[Path]) -> Iterator[Path]:
+        """Yield the map-style datasets that contain any of these variables."""
+        for owner in {path[:end] for path in paths for end in range(2, len(path))}:
+            info = info_of(type(self.value_at(owner)))
+            if "torch.Dataset" in info.ancestors and not is_stream(info):
+                yield owner
 
     def _note_settings(self, found: Found) -> None:
         if log.rank().sources is None:

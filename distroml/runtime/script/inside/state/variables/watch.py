@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import weakref
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -28,11 +27,9 @@ from distroml.runtime.script.inside.state.variables.readers import (
     obstacle_of,
 )
 from distroml.runtime.script.inside.state.variables.remakes import remake_of, reopening_of
+from distroml.runtime.script.inside.state.variables.top import Top
 from distroml.runtime.training.state.values.variables import members, policy
-from distroml.runtime.training.state.values.variables.encoding import (
-    encode_shell,
-    marshalled,
-)
+from distroml.runtime.training.state.values.variables.encoding import encode_shell, marshalled
 from distroml.runtime.training.state.values.variables.kinds import SCALARS, info_of
 from distroml.runtime.training.state.values.variables.search import (
     Found,
@@ -110,9 +107,7 @@ class Watch:
         self._keys: dict[Path, list[members.Key]] = {}
         self._costs_us: list[float] = []
         self._initial_bytes = 0
-        self._is_plain, self._ends_top = is_plain, False
-        self._made_at_top: dict[Path, tuple[Path, Callable[[], object]]] = {}
-        """The values that cannot be copied and that the top of a later round has made, each with the new object that has it."""
+        self._is_plain, self._top, self._ends_top = is_plain, Top(), False
 
     def scan(
         self,
@@ -155,11 +150,11 @@ class Watch:
             if entry and not (last and _is_same(last, entry)):
                 entry = self._dated(entry, variable, old_homes)
                 if ends_top and entry.obstacle:
-                    entry = self._dated_at_top(entry, variable, old_homes, found)
+                    entry = self._top.dated(entry, last, variable, old_homes, found)
                 self._record(variable, watched, entry, found)
         self._drop_vanished(found)
-        if ends_top:
-            self._note_leftovers(old_homes)
+        for path in self._top.leftovers(self.table.entries, old_homes, homes) if ends_top else ():
+            self.risks[path] = self.table.entries[path].obstacle
         return found
 
     def root_names(self) -> set[members.Key]:
@@ -271,46 +266,6 @@ class Watch:
                 return entry._replace(origin=initial.origin if earlier == path else "setup")
         return entry
 
-    def _dated_at_top(
-        self, entry: Entry, variable: Variable, old_homes: dict[int, Path], found: Found
-    ) -> Entry:
-        """Return the entry of a value that cannot be copied, given that the top of a round has changed it.
-
-        A restart makes a new object again, such as a progress bar. It cannot repeat what an older one has computed, as a
-        simulator does, since that depends on all earlier rounds or on the clock.
-        """
-        path, value = variable.path, variable.value
-        holders = [(path[:end], found.owners.get(path[:end])) for end in range(2, len(path))]
-        for home, holder in (*holders, (path, value)):
-            is_own = holder is not value or not variable.in_library
-            if is_own and id(holder) not in old_homes and info_of(type(holder)).base is not tuple:
-                if entry.origin == "training":
-                    self._made_at_top[path] = home, _weakly(holder)
-                    return entry._replace(origin="setup")
-                return entry
-        is_computed = type(value) is float or info_of(type(value)).kind == "array"
-        if (
-            variable.in_library
-            and is_computed
-            and path in self.table.entries
-            and entry.origin == "setup"
-        ):
-            return entry._replace(origin="training")
-        return entry
-
-    def _note_leftovers(self, old_homes: dict[int, Path]) -> None:
-        """Report what the top of an earlier round has made, and this one has not made again. A restart would lack it."""
-        for path, (home, reference) in [*self._made_at_top.items()]:
-            holder = reference()
-            if path not in self.table.entries or not self.table.entries[path].obstacle:
-                del self._made_at_top[path]
-            elif (
-                holder is not None
-                and old_homes.get(id(holder)) == self.search.homes.get(id(holder)) == home
-            ):
-                self.risks[path] = self.table.entries[path].obstacle
-                del self._made_at_top[path]
-
     def _record(self, variable: Variable, watched: _Watched, entry: Entry, found: Found) -> None:
         path, is_initial = variable.path, entry.origin != "training"
         self._drop_log_and_risk(path)
@@ -369,7 +324,6 @@ class Watch:
     def _drop(self, path: Path) -> None:
         self._drop_log_and_risk(path)
         self._watched.pop(path, None)
-        self._made_at_top.pop(path, None)
         self.table.remove(path)
         self._entering.forget(path)
 
@@ -408,13 +362,6 @@ def _is_same(last: Entry, entry: Entry) -> bool:
     # The digest of an object that a new process makes again says nothing about its options.
     has_other_options = last.form == "shell" and not last.obstacle and last.parts != entry.parts
     return last.digest == entry.digest and last.form == entry.form and not has_other_options
-
-
-def _weakly(value: object) -> Callable[[], object]:
-    try:
-        return weakref.ref(value)
-    except TypeError:
-        return lambda: None
 
 
 def _without_secrets(log: ByteLog) -> ByteLog:

@@ -574,6 +574,33 @@ def evaluation_makes_objects():
     return trainer
 
 
+class Cached(Samples):
+    """Keeps the last large images, and their sizes beside them, as detection libraries do."""
+
+    def __init__(self, count):
+        super().__init__(count)
+        self.images, self.sizes, self.recent = [None] * count, [None] * count, []
+
+    def __getitem__(self, index):
+        if self.images[index] is None:
+            self.images[index], self.sizes[index] = np.full(4096, index), 4096
+            self.recent.append(index)
+        size = self.sizes[index] + 0
+        if len(self.recent) > 5:
+            oldest = self.recent.pop(0)
+            self.images[oldest] = self.sizes[oldest] = None
+        return self.values[index] * size / 4096, self.values[index].sum()
+
+
+def caches_its_samples():
+    trainer = Trainer()
+    loader = DataLoader(Cached(BATCHES * SIZE), SIZE)
+    for _ in distroml.epochs(range(EPOCHS)):
+        for batch in distroml.batches(enumerate(loader)):
+            trainer.train(batch[1])
+    return trainer
+
+
 def simulates():
     """Collects experience from a library's object that no snapshot can hold."""
     trainer, world = Trainer(), library().World()

@@ -24,6 +24,7 @@ PROTECTED = {
     "behind_a_method": "step:3 step:6 evaluation:1",
     "made_in_first_step": "step:3 step:14",
     "skips_to_its_save": "step:8",
+    "caches_its_samples": "step:8 step:15",
     "one_pass_for_all_epochs": "step:6 step:9 evaluation:1",
     "makes_a_bar_at_its_top": "step:6 step:14",
     "evaluation_makes_objects": "step:8 evaluation:1 step:14",
