@@ -467,6 +467,15 @@ def counting_generator():
     return counter_object(counting)
 
 
+def miscounts_after_a_restart():
+    """Its epochs depend on something that no snapshot holds."""
+    trainer, is_first = Trainer(), os.environ["TORCHELASTIC_RESTART_COUNT"] == "0"
+    for _ in distroml.epochs(epoch for epoch in ((0, 1, 2, 3) if is_first else (0, 1, 1, 2, 3))):
+        for batch in distroml.batches(trainer.loader):
+            trainer.train(batch)
+    return trainer
+
+
 class Feed:
     """The shape of BasicSR's prefetcher."""
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.runtime.script.inside.fronts.loops.runs import compare
+from tests.runtime.script.inside.fronts.loops.runs import compare, run
 
 pytestmark = pytest.mark.timeout(300)
 
@@ -66,6 +66,13 @@ def test_a_resume_late_in_an_epoch_loads_few_samples(launch, tmp_path, shape):
     step = 130 if shape == "across_functions" else 270
     outcome = compare(launch, tmp_path, shape, f"step:{step}", BATCHES="150")
     assert outcome.loads_before_an_update(start=1) <= 12
+
+
+@pytest.mark.slow
+def test_a_repeated_round_does_not_pass_in_silence(launch, tmp_path):
+    said = run(launch, tmp_path, "miscounts_after_a_restart", "step:12", ranks=1).said
+    assert "has gone on with 1 instead of 2" in said
+    assert "differs from the lost run: on rank 0, item 3 of the iterable" in said
 
 
 @pytest.mark.slow
