@@ -40,7 +40,7 @@ NOT_OF_TORCH = {
     "runtime/script/inside/fronts/frameworks/lightning/fit.py": {"._Trainer__setup_profiler"},
     "runtime/script/inside/fronts/frameworks/lightning/logged.py": {"_update_count"},
     "runtime/script/inside/fronts/loops/data/first.py": {"_ex_iterable", "_starting_state_dict"},
-    "runtime/script/inside/fronts/loops/marked.py": {"_iterable"},
+    "runtime/script/inside/fronts/loops/marked.py": {"_is_read", "_iterable", "_options", "_own"},
     "runtime/script/inside/state/inventory/pass_counters.py": {
         "_num_iter_calls",
         "lightning._FabricDataLoader",
