@@ -156,8 +156,8 @@ def test_a_refusal_that_hiding_does_not_help_ends_the_run_and_is_explained(launc
 def test_a_script_sees_its_saves_again_if_it_cannot_use_the_snapshot(launch):
     script = GUARDED.replace('if os.path.exists("out"):', "if attempt() == 1:")
     script = script.replace('os.mkdir("out")', 'os.makedirs("out", exist_ok=True)')
-    script = script.replace('"x"', '"a"').replace("range(8)", "range(20 * (attempt() > 0), 28)")
-    one = run_guarded(launch, "", "0:3", 0, script)
+    script = script.replace('"x"', '"a"').replace("range(8)", "range(attempt() > 0, 16, 2)")
+    one = run_guarded(launch, "", "0:6", 0, script)
     assert re.findall(r"start [23] sees (\d)", one.out) == ["0", "0", "3", "3"], one.err
 
 
