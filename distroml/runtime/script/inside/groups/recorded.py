@@ -35,6 +35,8 @@ class Recording(NamedTuple):
     """The input of each dry step of a framework. It stays pickled until the script has defined its classes."""
     state_sizes: Sequence[int] = ()
     """The size in bytes of each trained tensor that a newcomer on CPUs receives."""
+    decisions: Sequence[bytes] = ()
+    """What the ranks of a sharded framework have agreed on in its setup, such as the folder for logs."""
 
     @property
     def has_similar_wrappers(self) -> bool:

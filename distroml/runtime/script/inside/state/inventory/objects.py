@@ -110,6 +110,10 @@ class ScriptObjects:
         models, optimizers = [*self.modules.values()], [*self.optimizers.values()]
         return Inventory(models, optimizers, own={"script": self}, names=[*self.modules])
 
+    def note_use(self) -> None:
+        """Make the next restoration undo what this process's steps have done."""
+        self.variables.is_used = True
+
     def summary(self) -> str:
         """Return what snapshots contain, for the log."""
         names = [*outermost(self.modules), *self.optimizers, *self._stateful]

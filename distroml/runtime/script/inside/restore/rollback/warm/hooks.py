@@ -35,6 +35,8 @@ from distroml.runtime.training.state.values.variables.user_code import globals_o
 from distroml.runtime.training.torch_compat import Part
 
 _MARKERS: Final = ("epochs", "batches", "steps")
+is_loop_expected = False
+"""Whether a framework has announced a loop that can go back to a snapshot."""
 
 
 def init_process_group(init: Callable[..., None], /, *arguments: Any, **named: Any) -> None:
@@ -54,7 +56,7 @@ def init_process_group(init: Callable[..., None], /, *arguments: Any, **named: A
 
 def _is_wanted() -> bool:
     is_rank = not line.is_under_torchrun() and multiprocessing.parent_process() is None
-    if not is_rank or has_elastic() or not _can_mark_a_loop():
+    if not is_rank or has_elastic() or not (is_loop_expected or _can_mark_a_loop()):
         return False
     if lack := torch_compat.probe(Part.IN_PLACE):
         link.give_up(NotWarm.TORCH_LACKS_NAMES(error=lack))
@@ -106,7 +108,7 @@ def _new_group(new: NewGroup) -> Made:
 def _why_plain(backend: str) -> Obstacle | None:
     """Return why a group with this backend is left to torch, or None."""
     backends = distributed_c10d.BackendConfig(c10d.Backend(backend)).get_device_backend_map()
-    if {*backends.values()} == {"gloo"}:
+    if {*backends.values()} <= {"gloo", "fake"}:  # torchtitan fakes the unused axes of its mesh
         return None
     if others := {*backends.values()} - {"gloo", "nccl"}:
         return NotWarm.OTHER_BACKEND(backend=min(others))

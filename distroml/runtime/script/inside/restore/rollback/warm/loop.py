@@ -5,11 +5,12 @@ from __future__ import annotations
 import sys
 import threading
 import time
+from collections.abc import Mapping
 from datetime import timedelta
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from distroml.model.layout.obstacles import NotWarm, Obstacle
 from distroml.model.reports import is_peer_connection_error
@@ -22,7 +23,9 @@ from distroml.runtime.script.inside.restore.rollback.kept.starts.review import e
 from distroml.runtime.script.inside.restore.rollback.training import Training
 from distroml.runtime.script.inside.restore.rollback.warm.orders import HOLD_S, Orders
 from distroml.runtime.script.inside.restore.rollback.warm.rejoined import Rejoined, restart
-from distroml.runtime.script.inside.state.inventory.objects import ScriptObjects, has_captured_graph
+from distroml.runtime.script.inside.state.inventory import Inventory
+from distroml.runtime.script.inside.state.inventory.hooks import Hooks
+from distroml.runtime.script.inside.state.inventory.objects import has_captured_graph
 from distroml.runtime.script.inside.state.loaders import tracking
 from distroml.runtime.training import torch_compat
 from distroml.runtime.training.communication.backends.gloo import SLOWEST_TIMEOUT_S
@@ -38,6 +41,18 @@ MAX_RECOVERIES: Final = 100
 LOOK_S: Final = 1.0
 """The interval at which a rank checks whether it could stay."""
 LEAVING_S: Final = 5.0
+
+
+class Objects(Protocol):
+    """What the steps of a script's own loop, or of a framework's, change."""
+
+    hooks: Hooks
+
+    @property
+    def modules(self) -> Mapping[str, nn.Module]: ...
+    def inventory(self) -> Inventory: ...
+    def note_use(self) -> None:
+        """Make the next restoration undo what this process's steps have done."""
 
 
 def begin(
@@ -67,7 +82,7 @@ class WarmLoop:
     """
 
     current: WarmLoop | None = None
-    _objects: ScriptObjects
+    _objects: Objects
     _state: State
 
     def __init__(
@@ -77,6 +92,8 @@ class WarmLoop:
         self._training, self._every, self._recorded = training, every, recorded
         self.outermost = recorded.loop if recorded else None
         """The lines of the marked loop at whose boundary the process rejoins, once they are known."""
+        self.decisions: list[bytes] = []
+        """What the ranks of a framework have agreed on in its setup."""
         self.why_not_back: Obstacle | None = None
         """Why the loop could not go back to an earlier step."""
         self._is_wanted = rehearsal.is_wanted()
@@ -122,7 +139,7 @@ class WarmLoop:
         if self._training is not None:
             self._training.set_interval(every)
 
-    def protect(self, objects: ScriptObjects, state: State | None = None) -> None:
+    def protect(self, objects: Objects, state: State | None = None) -> None:
         """Set the objects that snapshots contain, with their ``state`` if that has been made already."""
         self._objects, self._state = objects, state or State(objects.inventory())
         if self._training is None:
@@ -155,7 +172,7 @@ class WarmLoop:
         if obstacle := self._why_not_rejoining(recorded, done):
             rehearsal.refuse(obstacle)
         self._state.settle_buckets(recorded.buckets)
-        self._objects.variables.is_used = True
+        self._objects.note_use()
         tracking.rewind_all()
         if self._training is None:
             rehearsal.await_release()
@@ -195,7 +212,7 @@ class WarmLoop:
             rehearsal.withdraw(obstacle)
         self._is_wanted, self._recorded, link.is_recording = False, None, False
 
-    def _check_setup(self, objects: ScriptObjects) -> None:
+    def _check_setup(self, objects: Objects) -> None:
         """End a rehearsal that keeps stand-ins, and leave out its steps if they could cache what frozen weights give."""
         modules = objects.modules.values()
         parameters = [parameter for module in modules for parameter in module.parameters()]
@@ -214,7 +231,7 @@ class WarmLoop:
             return
         orders = self._state.bucket_orders()
         self._recorded = Recording(None, link.recording, link.history, orders, self.outermost)
-        self._recorded._replace(opening=link.opening).offer()
+        self._recorded._replace(opening=link.opening, decisions=self.decisions).offer()
         link.opening = None
 
     def _why_not_detachable(self) -> Obstacle | None:

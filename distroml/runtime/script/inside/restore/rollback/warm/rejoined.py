@@ -45,6 +45,7 @@ class Rejoined(Training):
         if known.is_outdated or known.attempts:
             restart(NotWarm.SAVE_MAY_BE_BETTER(step=label.step))
         self.label, self.notes.suspect, self.notes.resumed_step = label, known.suspect, label.step
+        self.notes.decisions = known.decisions
         if self._keeping is not None:
             self._announce_start(self._keeping)
         self.write_notes()
