@@ -19,7 +19,7 @@ from distroml.model.accounts import Caller
 from distroml.model.jobs.incidents import ANOMALIES
 from distroml.model.jobs.saved import UnstoredKind
 from distroml.model.reports import WorkerFact, WorkerPhase, first_not_finite
-from distroml.runtime.coordinator.monitoring.hang import waits_for_data
+from distroml.runtime.coordinator.monitoring.hangs.deadlines import waits_for_data
 
 MAX_OF_A_KIND: Final = 20
 MAX_PROBLEM_BYTES: Final = 400

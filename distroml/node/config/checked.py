@@ -43,7 +43,7 @@ from distroml.node.config.sources import JSON_FORMATS, read
 from distroml.runtime.agent.identity import belongs_to, original_of, read_record
 from distroml.runtime.coordinator.monitoring.facts import ReconcilerSettings, RestartPolicy
 from distroml.runtime.coordinator.monitoring.failure_detector import DetectorSettings
-from distroml.runtime.coordinator.monitoring.hang import HangSettings
+from distroml.runtime.coordinator.monitoring.hangs.deadlines import HangSettings
 from distroml.security.credentials import read_private
 from distroml.security.identity_provider import OidcSettings
 from distroml.security.server_certificate import ServerCertificate

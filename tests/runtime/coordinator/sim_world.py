@@ -29,7 +29,7 @@ from distroml.runtime.coordinator.monitoring.failure_detector import (
     NodeObservation,
     judge,
 )
-from distroml.runtime.coordinator.monitoring.hang import HangSettings
+from distroml.runtime.coordinator.monitoring.hangs.deadlines import HangSettings
 from distroml.runtime.coordinator.reconciler import Decision, WriteManifest, reconcile
 from distroml.runtime.coordinator.scheduling.occupancy import can_rejoin
 from tests.builders import drain, node, submit

@@ -11,7 +11,7 @@ from distroml.model.reports import StepTiming, WorkerPhase
 from distroml.runtime.coordinator.look_ahead import with_next_generations
 from distroml.runtime.coordinator.monitoring.facts import Now
 from distroml.runtime.coordinator.monitoring.failure_detector import Health
-from distroml.runtime.coordinator.monitoring.hang import HangSettings
+from distroml.runtime.coordinator.monitoring.hangs.deadlines import HangSettings
 from distroml.runtime.coordinator.reconciler import Decision
 from tests.builders import checkpoint, node
 from tests.runtime.coordinator.scenes import (

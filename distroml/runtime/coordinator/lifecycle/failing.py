@@ -74,7 +74,7 @@ from distroml.runtime.coordinator.monitoring.gpu_errors import (
     is_out_of_restarts,
     named,
 )
-from distroml.runtime.coordinator.monitoring.hang import find_hang, find_idle, find_mute
+from distroml.runtime.coordinator.monitoring.hangs.deadlines import find_hang, find_idle, find_mute
 from distroml.runtime.coordinator.scheduling.eligibility import fits_without
 
 _BEYOND_START = frozenset({WorkerPhase.TRAINING, WorkerPhase.FINISHING, WorkerPhase.FINISHED})

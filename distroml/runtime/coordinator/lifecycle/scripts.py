@@ -37,7 +37,7 @@ from distroml.runtime.coordinator.monitoring.facts import (
     sighting_of,
 )
 from distroml.runtime.coordinator.monitoring.failure_detector import Health
-from distroml.runtime.coordinator.monitoring.hang import HangSettings
+from distroml.runtime.coordinator.monitoring.hangs.deadlines import HangSettings
 from distroml.spec import JobSpec
 
 MAX_ATTEMPTS: Final = 3

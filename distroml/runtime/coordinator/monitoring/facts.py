@@ -17,7 +17,7 @@ from distroml.consensus.state import ClusterState
 from distroml.model import Generation, Job, JobStatus, Member, Node, NodeStatus
 from distroml.model.reports import Former, NodeReport, WorkerFact, WorkerPhase
 from distroml.runtime.coordinator.monitoring.failure_detector import Health
-from distroml.runtime.coordinator.monitoring.hang import HangSettings, waits_for_data
+from distroml.runtime.coordinator.monitoring.hangs.deadlines import HangSettings, waits_for_data
 from distroml.runtime.coordinator.monitoring.node_clocks import on_our_clock
 
 MUTE_S = 1.5

@@ -22,7 +22,11 @@ from distroml.runtime.accelerators.health.device_errors import TIMED_OUT
 from distroml.runtime.coordinator.decisions import Failed
 from distroml.runtime.coordinator.lifecycle.failure_cause import MAX_ERROR_BYTES
 from distroml.runtime.coordinator.lifecycle.restarts.refusals import refusal_of
-from distroml.runtime.coordinator.monitoring.hang import NOBODY, limit_text, standstill_text
+from distroml.runtime.coordinator.monitoring.hangs.deadlines import (
+    NOBODY,
+    limit_text,
+    standstill_text,
+)
 
 _Command = FailGeneration | FinishRun
 

@@ -17,7 +17,7 @@ from distroml.model.nodes.inventory import Inventory
 from distroml.model.nodes.provider_calls import Answer, Call
 from distroml.model.reports import NodeReport
 from distroml.runtime.coordinator.autoscaling.queue_reasons import with_pools
-from distroml.runtime.coordinator.monitoring.hang import HangSettings
+from distroml.runtime.coordinator.monitoring.hangs.deadlines import HangSettings
 from distroml.runtime.coordinator.reconciler import Now, schedule_of
 from distroml.spec.node_labels import parse_labels
 from tests.builders import node

@@ -6,7 +6,7 @@ from distroml.model import ENDURANCE_S, Cause, FailureKind
 from distroml.model import commands as c
 from distroml.model.jobs.evidence.causes import CauseCode
 from distroml.runtime.coordinator.lifecycle.scripts import hang_limits
-from distroml.runtime.coordinator.monitoring.hang import HangSettings
+from distroml.runtime.coordinator.monitoring.hangs.deadlines import HangSettings
 from tests.builders import Log, fail, form, members, running
 
 

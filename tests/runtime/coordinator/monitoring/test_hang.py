@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from distroml.model.reports import StepTiming, WorkerFact, WorkerPhase
-from distroml.runtime.coordinator.monitoring.hang import (
+from distroml.runtime.coordinator.monitoring.hangs.deadlines import (
     HangSettings,
     deadline_s,
     find_hang,

@@ -8,7 +8,7 @@ import pytest
 
 from distroml.errors import InvalidSpec
 from distroml.model.reports import StepTiming
-from distroml.runtime.coordinator.monitoring.hang import SIGN_LAG_S
+from distroml.runtime.coordinator.monitoring.hangs.deadlines import SIGN_LAG_S
 from distroml.spec import convert_spec
 from tests.runtime.coordinator.scenes import Scene, failure
 
