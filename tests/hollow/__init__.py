@@ -13,6 +13,8 @@ Kernels compute nothing, so a tensor is zero unless something was copied into it
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import msgspec
@@ -97,8 +99,19 @@ class Host(standin.Smi):
         (self.directory / "link-is-cut").touch()
 
     def stall(self, index: int) -> None:
-        """Make the collectives of a GPU's communicators never end, without an error. Those created later work."""
+        """Make the collectives of a GPU's communicators start but never end, without an error. Those created later work."""
         self._count(f"stall-{self.uuids[index]}")
+
+    def hang(self, index: int) -> None:
+        """Make a GPU run nothing more, so that it never reaches its next collective. It works for later processes."""
+        self._count(f"hang-{self.uuids[index]}")
+
+    @contextmanager
+    def busy(self, index: int) -> Iterator[None]:
+        """Keep a GPU in one long kernel during the block, whose use of memory shows in ``nvidia-smi``."""
+        self._mark(index, "busy")
+        yield
+        (self.directory / f"busy-{self.uuids[index]}").unlink()
 
     def kill_in_collective(self, index: int) -> None:
         """Kill the process that uses a GPU within its next collective. Only peers on other hosts get an error."""

@@ -1,6 +1,7 @@
 // The GPUs of a host: which ones a process sees, their properties, contexts and faults.
 #include <fcntl.h>
 #include <pthread.h>
+#include <sys/stat.h>
 #include <unistd.h>
 
 #include <cstdarg>
@@ -33,6 +34,12 @@ std::vector<Gpu> select(const std::vector<std::string>& uuids, const char* wante
     gpus.push_back({uuids[index]});
   }
   return gpus;
+}
+
+// A test injects a hang by appending a byte to this file.
+long hangs_of(const Gpu& gpu) {
+  struct stat file;
+  return stat(fault("hang-" + gpu.uuid).c_str(), &file) ? 0 : file.st_size;
 }
 
 }  // namespace
@@ -71,9 +78,17 @@ cudaError_t error_of(int device) {
   return gpu.error;
 }
 
+bool is_held_up(int device) {
+  const Gpu& gpu = visible_gpus()[device];
+  return hangs_of(gpu) > gpu.hangs || exists(fault("busy-" + gpu.uuid));
+}
+
 cudaError_t use(int device) {
   if (cudaError_t error = start_driver()) return error;
-  if (!std::exchange(visible_gpus()[device].has_context, true)) log("context", device);
+  if (!std::exchange(visible_gpus()[device].has_context, true)) {
+    visible_gpus()[device].hangs = hangs_of(visible_gpus()[device]);
+    log("context", device);
+  }
   return error_of(device);
 }
 

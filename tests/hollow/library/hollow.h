@@ -31,6 +31,7 @@ struct Gpu {
   std::string uuid;
   bool has_context = false;
   cudaError_t error = cudaSuccess;  // stays for the life of the process
+  long hangs = 0;                   // how many had been injected when its context was created
 };
 
 std::string variable(const char* name);
@@ -42,6 +43,8 @@ cudaError_t start_driver();
 // Creates the device's context if it has none, and returns its error.
 cudaError_t use(int device);
 cudaError_t error_of(int device);
+// Returns whether the device leaves its queued work waiting, without an error: it hangs, or is in a long kernel.
+bool is_held_up(int device);
 // The path of a file by which a test injects a fault into this host.
 std::string fault(const std::string& name);
 bool exists(const std::string& path);

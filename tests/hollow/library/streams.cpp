@@ -51,7 +51,7 @@ long oldest_queued() {
 bool advance() {
   bool has_advanced = false;
   for (Stream& stream : state().streams)
-    while (!stream.queue.empty() && !error_of(stream.device) && stream.queue.front().second()) {
+    while (!stream.queue.empty() && !error_of(stream.device) && !is_held_up(stream.device) && stream.queue.front().second()) {
       stream.queue.pop_front();
       has_advanced = true;
     }
@@ -96,7 +96,7 @@ Stream& stream_of(cudaStream_t handle) {
 }
 
 void enqueue(Stream& stream, Work work) {
-  if (stream.queue.empty() && work()) return;
+  if (stream.queue.empty() && !is_held_up(stream.device) && work()) return;
   stream.queue.emplace_back(++state().enqueued, std::move(work));
   if (!std::exchange(state().has_thread, true)) std::thread(run_streams).detach();
   state().has_work.notify_one();
