@@ -86,8 +86,6 @@ class Host(standin.Smi):
             "HOLLOW_GPUS": ",".join(self.uuids),
             "HOLLOW_HOST": str(self.directory),
             "HOLLOW_NETWORK": str(self.network.directory),
-            # These files stand for the hardware, so they are the driver's own, also in a guarded process.
-            "CUDA_CACHE_PATH": str(self.network.directory),
         }
 
     def fail_link(self) -> None:
@@ -112,6 +110,10 @@ class Host(standin.Smi):
         self._mark(index, "busy")
         yield
         (self.directory / f"busy-{self.uuids[index]}").unlink()
+
+    def hang_abort(self) -> None:
+        """Make the next abort of a communicator on this host never return."""
+        (self.directory / "abort-hangs").touch()
 
     def kill_in_collective(self, index: int) -> None:
         """Kill the process that uses a GPU within its next collective. Only peers on other hosts get an error."""

@@ -33,6 +33,7 @@ Fault = Literal[
     "death-in-init",
     "death-at-first-message",
     "link-fails",
+    "link-garbles",
     "send-raises",
     "bit-flips",
     "abort-hangs",

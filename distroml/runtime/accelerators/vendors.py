@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, MutableMapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -43,19 +43,24 @@ class Vendor:
         for name in self.unset:
             environ.pop(name, None)
 
-    @contextmanager
-    def requiring(self, environ: MutableMapping[str, str]) -> Iterator[None]:
-        """Set the required variables within the block only. Torch reads them anew for each process group."""
-        before = {name: environ.get(name) for name in self.required}
-        environ.update(self.required)
-        try:
-            yield
-        finally:
-            for name, value in before.items():
-                if value is None:
-                    environ.pop(name, None)
-                else:
-                    environ[name] = value
+    def requiring(self, environ: MutableMapping[str, str]) -> AbstractContextManager[None]:
+        """Set the required variables within the block only."""
+        return temporarily(environ, self.required)
+
+
+@contextmanager
+def temporarily(environ: MutableMapping[str, str], variables: Mapping[str, str]) -> Iterator[None]:
+    """Set variables within the block only. Torch reads its own anew for each process group."""
+    before = {name: environ.get(name) for name in variables}
+    environ.update(variables)
+    try:
+        yield
+    finally:
+        for name, value in before.items():
+            if value is None:
+                environ.pop(name, None)
+            else:
+                environ[name] = value
 
 
 _NO_WATCHDOG: Final = {

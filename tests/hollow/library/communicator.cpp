@@ -33,6 +33,12 @@ long injected(const std::string& name) {
   return stat(fault(name).c_str(), &file) ? 0 : file.st_size;
 }
 
+// Returns whether a fault that happens once was injected. A guarded process may not even try to remove a file.
+bool consume(const std::string& name) { return exists(fault(name)) && unlink(fault(name).c_str()) == 0; }
+
+// The network's files stand for the hardware, so they are the driver's own, also in a guarded process.
+const int claimed = getenv("HOLLOW_NETWORK") ? setenv("CUDA_CACHE_PATH", getenv("HOLLOW_NETWORK"), 0) : 0;
+
 std::string stall_of(int device) { return "stall-" + visible_gpus()[device].uuid; }
 std::string member_file(const ncclComm& comm, int rank) { return comm.folder + "/member-" + std::to_string(rank); }
 
@@ -74,7 +80,7 @@ bool ncclComm::is_connected() {
 bool ncclComm::can_communicate() {
   if (!is_connected()) return false;
   if (size == 1) return true;
-  if (unlink(fault("death-" + visible_gpus()[device].uuid).c_str()) == 0) kill(getpid(), SIGKILL);
+  if (consume("death-" + visible_gpus()[device].uuid)) kill(getpid(), SIGKILL);
   if (injected("link-failures") > link_failures || exists(fault("link-is-cut"))) error = ncclRemoteError;
   return !error && injected(stall_of(device)) == stalls;
 }
@@ -132,6 +138,7 @@ ncclResult_t ncclCommAbort(ncclComm_t comm) {
   Lock lock;
   if (!comm) return ncclSuccess;
   log("abort", comm->device);
+  if (consume("abort-hangs")) lock.wait([] { return false; });
   comm->is_aborted = true;
   publish(member_file(*comm, comm->rank) + "-aborted", "");
   return ncclSuccess;

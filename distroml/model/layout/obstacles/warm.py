@@ -133,8 +133,9 @@ class NotWarm:
         "{error}", when="The installed torch lacks a private name that DistroML needs."
     )
     OTHER_BACKEND = Entry("its backend {backend} cannot be replaced while the script runs")
-    NO_SPARE_HOST = Entry(
-        "its ranks use their hosts' GPUs, and the run had no spare host when they started"
+    BLOCKING_NCCL = Entry(
+        "NCCL cannot abort blocking communicators, and its own are such since {cause}",
+        when="The script or a variable asks for blocking communicators, or NCCL's version is 2.26.",
     )
     STATEFUL_COMM_HOOK = Entry(
         "its DDP has a hook with a state, which a discarded step would change"
@@ -157,10 +158,12 @@ class NotWarm:
     OTHER_GROUPS = Entry("it makes other process groups than at the start")
     MANY_RECOVERIES = Entry("it has outlived {count} failures")
     NO_LONGER_STAYS = Entry("it could not stay any more")
-    NCCL_ERROR = Entry("NCCL has reported {error}, after which torch ends the process")
+    ABORT_HANGS = Entry("the abort of its process groups has not ended within {seconds} s")
     BACKGROUND_SAVE = Entry("a save was being written in the background")
     SIMILAR_MODELS = Entry("it could mix up the buckets of two DDP models without making a step")
-    CUDA_GRAPH = Entry("a CUDA graph may hold collectives of its old process groups")
+    CUDA_GRAPH = Entry(
+        "a CUDA graph holds its collectives, and would use their communicators after an abort"
+    )
     SNAPSHOTS_ENDED = Entry("the ranks cannot take snapshots any more")
     NO_WHOLE_SNAPSHOT = Entry("no snapshot in memory is whole, and among the steps of this loop")
     SAVE_MAY_BE_BETTER = Entry(

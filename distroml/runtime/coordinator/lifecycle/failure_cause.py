@@ -326,6 +326,7 @@ def _code(root: Evidence, evidence: Sequence[Evidence]) -> CauseCode:
 def is_interruption(job: Job, evidence: Sequence[Evidence]) -> bool:
     """Return whether all failed ranks are alive and wait for the next generation, as after a failed link of GPUs."""
     may_be_link = job.spec.in_place or job.spec.resources.gpus_per_worker > 0
+    may_be_link |= any(e.fact and e.fact.script and e.fact.script.has_lost_peer for e in evidence)
     return may_be_link and bool(evidence) and all(map(_waits, evidence))
 
 

@@ -419,7 +419,7 @@ class Membership:
             self._check()
             if self.progress.counted:
                 self._check_options()
-            if broken := self._relay.broken:
+            if broken := self._relay.broken or program.link_error:
                 return Departure(broken)
             if context.orders.should_stop(self._join.generation):
                 return self._stop_gracefully(program, observer)

@@ -7,6 +7,8 @@
 - It sums in an order of its own, and refuses two ranks on one GPU.
 - A failed link looks like a dead partner, except to ``get_error``. When its kernels are then aborted, they let their
   partners go on, with zeros and without an error.
+- A garbling link is one whose kernels torch's watchdog has aborted. Its rank goes on with finite garbage and its partners
+  with zeros, and again only its ``get_error`` tells.
 
 Made with ``Options``, as ``ProcessGroupNCCL`` is, it also connects as NCCL does under torch:
 
@@ -99,7 +101,7 @@ class Communicator(c10d.ProcessGroup):
         self._aborted = threading.Event()
         self._last_sent: dict[int, Future[None]] = {}
         self._links: dict[int, socket.socket] = {}
-        self._error = ErrorType.SUCCESS
+        self._error, self._garbles = ErrorType.SUCCESS, False
         self._connecting = threading.Lock()
         self._initialized: Future[None] = Future()
         self._strangers = set(self._ranks) - {rank}
@@ -181,7 +183,7 @@ class Communicator(c10d.ProcessGroup):
             threading.Event().wait()
         with self._connecting:
             self._aborted.set()
-        if self._error != ErrorType.SUCCESS:
+        if self._error != ErrorType.SUCCESS and not self._garbles:
             return  # its kernels use the links once more
         for link in self._links.values():
             with suppress(OSError):
@@ -275,7 +277,9 @@ class Communicator(c10d.ProcessGroup):
     def _run(self, kernel: _Kernel, aliases: list[Tensor]) -> None:
         if _happens("link-fails"):
             self._error = ErrorType.COMM_ERROR
-        if self._error != ErrorType.SUCCESS:
+        if _happens("link-garbles"):
+            self._error, self._garbles = ErrorType.COMM_ERROR, True
+        if self._error != ErrorType.SUCCESS and not self._garbles:
             self._stand_still(aliases[len(kernel.sends) :])
             for values, (_, rank) in zip(aliases, kernel.sends, strict=False):
                 if rank != self._rank:
@@ -283,7 +287,8 @@ class Communicator(c10d.ProcessGroup):
             return
         outgoing: dict[int, list[bytes]] = {}
         for values, (_, rank) in zip(aliases, kernel.sends, strict=False):
-            outgoing.setdefault(rank, []).append(bytes(_bytes_of(values)))
+            message = bytes(values.nbytes) if self._garbles else bytes(_bytes_of(values))
+            outgoing.setdefault(rank, []).append(message)
         own = outgoing.pop(self._rank, [])
         sending = [self._send(*one) for one in outgoing.items()]
         outputs = aliases[len(kernel.sends) :]
@@ -300,6 +305,8 @@ class Communicator(c10d.ProcessGroup):
                 one.result()
         except OSError:
             self._stand_still(outputs)
+        for output in outputs if self._garbles else ():
+            _bytes_of(output)[:] = b"\x3c" * output.nbytes
         if outputs and outputs[0].nbytes >= FLIPPED_FROM_BYTES and _happens("bit-flips"):
             _bytes_of(outputs[0])[0] ^= 1
 

@@ -6,7 +6,7 @@ import dataclasses
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from datetime import timedelta
-from typing import Any
+from typing import Any, Final
 
 import torch.distributed as c10d
 from torch.distributed import distributed_c10d
@@ -16,6 +16,8 @@ from distroml.runtime.script.inside.groups.plain import plain_groups
 from distroml.runtime.script.inside.groups.wrapper import GroupWrapper, Names
 from distroml.runtime.script.inside.injected.hooks.table import MEMORY
 from distroml.runtime.training import torch_compat
+
+_OPTIONS: Final = "backend_options"
 
 Made = tuple[Any, Any]
 """A new group and its store, or what torch gives a rank that is not a member."""
@@ -39,6 +41,14 @@ class NewGroup:
     @property
     def names(self) -> Names:
         return Names(str(self.backend), self.name, self.named.get("group_desc") or "undefined")
+
+    @property
+    def options(self) -> Any:
+        """The options that the script has given for the backend, or None."""
+        return self.named.get(_OPTIONS)
+
+    def with_options(self, options: Any) -> NewGroup:
+        return dataclasses.replace(self, named=self.named | {_OPTIONS: options})
 
     def plain(self, store: c10d.Store | None = None, **changes: Any) -> Made:
         """Let torch make its own group, together with the other ranks."""

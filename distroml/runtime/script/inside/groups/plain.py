@@ -19,6 +19,12 @@ class PlainGroups:
 
     def __init__(self) -> None:
         self._open: dict[int, c10d.ProcessGroup] = {}
+        self._aborts: list[threading.Thread] = []
+
+    @property
+    def is_aborting(self) -> bool:
+        """Whether one of the last aborts has not returned."""
+        return any(thread.is_alive() for thread in self._aborts)
 
     def add(self, group: c10d.ProcessGroup) -> None:
         self._open[id(group)] = group
@@ -28,8 +34,8 @@ class PlainGroups:
             group.shutdown()
 
     @contextmanager
-    def aborting(self) -> Iterator[None]:
-        """Abort all groups while the block runs, and then wait a limited time for the aborts.
+    def aborting(self, limit_s: float = DRAIN_TIMEOUT_S) -> Iterator[None]:
+        """Abort all groups while the block runs, and then wait for the aborts until ``limit_s`` have passed.
 
         No group survives a failure, but the monitor thread of NCCL's first one would. It prints a stack every second
         once its store is gone, and kills the process eight minutes after an error in any other group.
@@ -41,9 +47,10 @@ class PlainGroups:
             for group in groups
             if group is not None
         ]
+        self._aborts = threads
         for thread in threads:
             thread.start()
-        ends_s = time.monotonic() + DRAIN_TIMEOUT_S
+        ends_s = time.monotonic() + limit_s
         yield
         for thread in threads:
             thread.join(max(0.0, ends_s - time.monotonic()))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import Any, NamedTuple
 
+import torch
 import torch.distributed as c10d
 
 from distroml.runtime.training import torch_compat
@@ -25,6 +26,8 @@ class GroupWrapper(c10d.ProcessGroup):
         place: this process's rank in the group, and the group's size.
     """
 
+    bound_device_id: torch.device | None
+
     def __init__(self, place: tuple[int, int], store: c10d.Store, names: Names) -> None:
         try:  # native code, such as that of symmetric memory, assumes that each group has a store
             super().__init__(store, *place)
@@ -36,12 +39,17 @@ class GroupWrapper(c10d.ProcessGroup):
 
     def attach(self, plain: c10d.ProcessGroup) -> None:
         """Put ``plain`` beneath this group. Native code that looks up a backend always finds the first one's."""
-        self.plain = plain
+        is_first, self.plain = self.plain is None, plain
+        if not is_first:
+            return
+        # Torch gives each backend its group's device.
+        bound, self.bound_device_id = self.bound_device_id, plain.bound_device_id
         # A group holds one backend of each kind, and the last one here becomes its default.
         for device in sorted(torch_compat.devices_of(plain), key=lambda each: each.type != "cpu"):
             native = torch_compat.backend_of(plain, device)
             kind = c10d.Backend.backend_type_map.get(native.name(), self.BackendType.CUSTOM)
             torch_compat.set_backend(self, device, kind, native)
+        self.bound_device_id = bound
 
     @property
     def group_name(self) -> Any:

@@ -27,8 +27,8 @@ It also marks all processes that descend from one start of a script.
 """
 GATE = "DISTROML_GATE"
 """The variable with the descriptor on which a standby process is released."""
-REHEARSES, ON_SPARES = "DISTROML_REHEARSES", "spares"
-"""The variable that is set if a rank should record its collectives for a rehearsal, and its value if spare hosts rehearse."""
+REHEARSES = "DISTROML_REHEARSES"
+"""The variable that is set if a rank should record its collectives for a rehearsal."""
 SANDBOX = "DISTROML_SANDBOX"
 """The variable by which a spawned process finds the sandbox that its parent is in."""
 IN_PLACE = "DISTROML_IN_PLACE"
@@ -132,6 +132,8 @@ _ROUTINE = frozenset(("Stepped", "Counted", "Logged", "Checked", "Paced", "InMem
 MAX_UNRUNG_BYTES = 24 * 1024
 """The size of the routine messages of one second at which it rings all the same, before the smallest pipe is full."""
 MAX_DETAIL_CHARACTERS = 300
+ABORT_S = 15
+"""How long a survivor may take to abort its process groups, before all ranks restart instead."""
 
 
 def obstacle(code: str, **details: object) -> Named:

@@ -14,7 +14,7 @@ import sys
 import time
 
 from . import callers, launchers, line
-from .evidence import appends, collectives, crashes, exceptions, stacks
+from .evidence import appends, collectives, crashes, exceptions, nccl_watchdog, stacks
 from .hooks import switches, table
 from .hooks.imports import Imports
 from .hooks.table import RENDEZVOUS, SAVES, STEPS
@@ -501,6 +501,7 @@ class Rank:
         for function in functions or ():
             function()
         collectives.switch_on()
+        nccl_watchdog.shorten()
         launchers.note_rank()
         if os.environ.get("JAX_NUM_PROCESSES", "1") != "1" and _is_started_by_script():
             sys.stderr.write(

@@ -420,9 +420,7 @@ class ProcessManager:
             and self._is_on(table.REHEARSAL.name)
             and rehearsal_delay_s(environment) < math.inf
         ):
-            greeting = self.launcher.greeting if self.launcher else None
-            has_spares = greeting.takes_spares if greeting else self._plan.spec.resources.spares > 0
-            environment[line.REHEARSES] = line.ON_SPARES if has_spares else "1"
+            environment[line.REHEARSES] = "1"
         return launch
 
     def _own_launch(self, join: Join) -> Launch:

@@ -162,7 +162,9 @@ class Program:
         self.can_stay = self.prefers_save = self.has_saved_since_snapshot = False
         os.mkfifo(self.file(line.SURVIVOR_ORDERS), 0o600)
         self._orders = os.open(self.file(line.SURVIVOR_ORDERS), os.O_RDWR | os.O_NONBLOCK)
-        self.has_lost_peer = False
+        self.has_lost_peer = self.joins_gpus = False
+        self.link_error = ""
+        """The error for which a loop on GPUs waits for the next generation."""
         self._recorded: pipe.Recorded | None = None
         self._late: dict[str, str] = {}
         self._place: dict[str, str] = {}
@@ -247,6 +249,7 @@ class Program:
         """Send an order to a loop that may stay in its process (``warm.orders``)."""
         if order == line.RELEASE:
             self.is_warm = self.can_stay = self.is_cold = self.has_lost_peer = False
+            self.link_error = ""
         with contextlib.suppress(BlockingIOError):  # it does not listen, and will be replaced
             os.write(self._orders, json.dumps([order, variables]).encode() + b"\n")
 
@@ -354,11 +357,11 @@ class Program:
             elif isinstance(message, pipe.PrefersSave):
                 self.prefers_save = True
             elif isinstance(message, pipe.LostPeer):
-                self.has_lost_peer = True
+                self.has_lost_peer, self.link_error = True, self.link_error or message.link_error
             elif isinstance(message, pipe.Stays):
-                self.can_stay = message.can_stay
+                self.can_stay, self.joins_gpus = message.can_stay, message.joins_gpus
             elif isinstance(message, pipe.InMemory):
-                self.has_saved_since_snapshot = self.has_lost_peer = False
+                self.has_saved_since_snapshot, self.has_lost_peer = False, bool(self.link_error)
                 self.snapshot_interval = message.every_n_steps
                 self.rereading_s = message.rereading_s
                 self.is_interval_estimate = message.is_estimate

@@ -95,6 +95,8 @@ class Stays(News, frozen=True):
     """Whether a loop could stay in its process after a failure."""
 
     can_stay: bool
+    joins_gpus: bool = False
+    """Whether it has a group among GPUs, whose link can fail without any process."""
 
 
 class PrefersSave(News, frozen=True):
@@ -103,6 +105,9 @@ class PrefersSave(News, frozen=True):
 
 class LostPeer(News, frozen=True):
     """A loop's connection to another rank has failed. It waits briefly for the generation to end, so that it can stay."""
+
+    link_error: str = ""
+    """The error of a group among GPUs. No process need have failed, so the worker must end the generation."""
 
 
 class Refuses(News, frozen=True):

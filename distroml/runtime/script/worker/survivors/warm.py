@@ -66,12 +66,15 @@ class WarmRecovery:
         return self._held is not None and self._held is self._manager.program
 
     def watch(self, step_s: float) -> None:
-        """Follow the running script, and let it wait for a decision instead of failing once a rehearsal is due."""
+        """Follow the running script, and let it wait for a decision instead of failing once that could help.
+
+        On GPUs it can at once, since a failed link needs no new process. Otherwise a rehearsal must be due.
+        """
         program, launch = self._manager.program, self._manager.launch
         if program is None or launch is None:
             return
         self._objection, self._step_s = objection_of(program), step_s or self._step_s
-        if self._manager.standby.rehearsal.is_due(launch):
+        if program.joins_gpus or self._manager.standby.rehearsal.is_due(launch):
             self.arm()
 
     def arm(self) -> bool:
@@ -184,6 +187,7 @@ class WarmRecovery:
         assert program is not None
         program.order(line.DISCARD)
         ends_s = time.monotonic() + PATIENCE_S + PATIENCE_STEPS * self._step_s
+        ends_s += line.ABORT_S * program.joins_gpus
         while True:
             exit_code = program.exit_code()
             program.read_messages()  # they are about steps that will be repeated

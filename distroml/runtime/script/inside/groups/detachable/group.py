@@ -12,7 +12,7 @@ import torch.distributed as c10d
 from torch.distributed import distributed_c10d
 
 from distroml.model.layout.obstacles import NotWarm, Obstacle
-from distroml.runtime.script.inside.groups.detachable import calls
+from distroml.runtime.script.inside.groups.detachable import batches, calls
 from distroml.runtime.script.inside.groups.detachable.calls import Call
 from distroml.runtime.script.inside.groups.wrapper import GroupWrapper, Names
 from distroml.runtime.training import torch_compat
@@ -46,6 +46,8 @@ class DetachableGroup(GroupWrapper):
 
     timeout: timedelta
     """The timeout for the plain group of the next generation."""
+    is_nonblocking = False
+    """Whether DistroML has given the plain group a nonblocking communicator of NCCL."""
 
     def __init__(
         self, switch: Switch, place: tuple[int, int], store: c10d.Store, names: Names
@@ -91,7 +93,13 @@ class DetachableGroup(GroupWrapper):
 def _collective(name: str) -> Callable[..., Any]:
     def collective(self: DetachableGroup, *arguments: Any, **named: Any) -> Any:
         call = Call(self.names.name, self.rank(), name, (*arguments, *named.values()))
-        return self._switch.run(call, lambda: self._of_torch(name)(*arguments, **named))
+        return self._switch.run(call, lambda: start(self, call, arguments, named))
+
+    def start(self: DetachableGroup, call: Call, arguments: Any, named: dict[str, Any]) -> Any:
+        batch = name in batches.NAMES and self.is_nonblocking and batches.of(call, self.size())
+        if batch and self.plain is not None:
+            return batches.start(self.plain, batch, call.arguments[-1])
+        return self._of_torch(name)(*arguments, **named)
 
     return collective
 

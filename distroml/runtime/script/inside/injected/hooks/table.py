@@ -177,6 +177,7 @@ REHEARSAL = _feature(
         numpy.lib.*.write_array cv2.imread cv2.imwrite pyarrow.memory_map ParquetWriter.__init__ profile.export_chrome_trace
         file-events optimizer-step torch.distributed._broadcast_coalesced DistributedDataParallel.register_comm_hook
         DistributedDataParallel._register_builtin_comm_hook ProcessGroupVariable.is_process_group
+        torch.distributed.device_mesh.split_group
     """,
 )
 IN_PLACE = _feature(

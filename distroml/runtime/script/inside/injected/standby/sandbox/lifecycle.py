@@ -340,4 +340,14 @@ def _threads_of_rank() -> dict[str, Any]:
     native = {*map(int, posix.listdir("/proc/self/task"))} - {
         thread.native_id for thread in threads
     }
-    return {"exempt": [thread.native_id for thread in own], "networking": native}
+    exempt = [*(thread.native_id for thread in own), *filter(_writes_flight_recorder, native)]
+    return {"exempt": exempt, "networking": native}
+
+
+def _writes_flight_recorder(tid: int) -> bool:
+    """Return whether a thread is torch's monitor of NCCL, which after an error writes a file about the collectives."""
+    try:
+        with open(f"/proc/self/task/{tid}/comm", "rb") as name:
+            return name.read() == b"pt_nccl_heartbt\n"
+    except OSError:  # it has ended
+        return False

@@ -5,21 +5,20 @@ from __future__ import annotations
 import functools
 import inspect
 import multiprocessing
-import os
 import sys
 from collections.abc import Callable
 from types import FunctionType
 from typing import Any, Final
 
-import torch
 import torch.distributed as c10d
-from torch.distributed import distributed_c10d
+from torch.distributed import device_mesh
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from distroml.model.layout.obstacles import NotWarm, Obstacle
+from distroml.model.layout.obstacles import NotWarm
 from distroml.runtime.script.inside import log
 from distroml.runtime.script.inside.groups import hooks as group_hooks
+from distroml.runtime.script.inside.groups.detachable import nccl
 from distroml.runtime.script.inside.groups.detachable.group import DetachableGroup
 from distroml.runtime.script.inside.groups.detachable.link import link
 from distroml.runtime.script.inside.groups.hooks import Made, NewGroup
@@ -87,6 +86,7 @@ def _is_marker(value: object) -> bool:
 @functools.cache
 def _install() -> None:
     group_hooks.install(_new_group)
+    REHEARSAL.steer(device_mesh, "split_group", _split_group)
     REHEARSAL.steer(c10d, name := torch_compat.BROADCAST_COALESCED, _broadcast_coalesced)
     REHEARSAL.replace(c10d, name, torch_compat.never_compiled(getattr(c10d, name)))
     REHEARSAL.steer(DistributedDataParallel, "register_comm_hook", _register_comm_hook)
@@ -99,22 +99,24 @@ def _install() -> None:
 
 def _new_group(new: NewGroup) -> Made:
     link.count += 1
-    if not link.is_dry and (obstacle := link.obstacle or _why_plain(new.backend)):
+    if not link.is_dry and (
+        obstacle := link.obstacle or nccl.why_not_abortable(new.backend, new.options)
+    ):
         link.give_up(obstacle)
         return new.plain()
     return link.make_group(new)
 
 
-def _why_plain(backend: str) -> Obstacle | None:
-    """Return why a group with this backend is left to torch, or None."""
-    backends = distributed_c10d.BackendConfig(c10d.Backend(backend)).get_device_backend_map()
-    if {*backends.values()} <= {"gloo", "fake"}:  # torchtitan fakes the unused axes of its mesh
-        return None
-    if others := {*backends.values()} - {"gloo", "nccl"}:
-        return NotWarm.OTHER_BACKEND(backend=min(others))
-    if os.environ.get(line.REHEARSES) != line.ON_SPARES and torch.accelerator.device_count():
-        return NotWarm.NO_SPARE_HOST()
-    return None
+def _split_group(split: Callable[..., Any], /, **named: Any) -> Any:
+    """Make a mesh's groups as it does without ``device_id``, since those of ``split_group`` could not be made again."""
+    rows, parent = named.get("split_ranks") or (), named.get("parent_pg")
+    is_same = parent is c10d.group.WORLD and all(row == sorted(row) for row in rows)
+    if not isinstance(parent, DetachableGroup) or not is_same or link.obstacle:
+        return split(**named)
+    options = {name: named.get(name) for name in ("timeout", "pg_options", "group_desc")}
+    made = [(row, c10d.new_group(row, **options)) for row in rows]
+    own = (group for row, group in made if c10d.get_rank() in row)
+    return next(own, c10d.GroupMember.NON_GROUP_MEMBER)
 
 
 def _broadcast_coalesced(

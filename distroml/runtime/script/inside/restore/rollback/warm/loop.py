@@ -14,6 +14,7 @@ from torch import Tensor, nn
 
 from distroml.model.layout.obstacles import NotWarm, Obstacle
 from distroml.model.reports import is_peer_connection_error
+from distroml.runtime.accelerators.health.device_errors import network_error_in
 from distroml.runtime.script.inside import log, rehearsal
 from distroml.runtime.script.inside.groups.detachable.link import link, store_of_generation
 from distroml.runtime.script.inside.groups.recorded import Recording, replay_if_rehearsing
@@ -25,9 +26,7 @@ from distroml.runtime.script.inside.restore.rollback.warm.orders import HOLD_S, 
 from distroml.runtime.script.inside.restore.rollback.warm.rejoined import Rejoined, restart
 from distroml.runtime.script.inside.state.inventory import Inventory
 from distroml.runtime.script.inside.state.inventory.hooks import Hooks
-from distroml.runtime.script.inside.state.inventory.objects import has_captured_graph
 from distroml.runtime.script.inside.state.loaders import tracking
-from distroml.runtime.training import torch_compat
 from distroml.runtime.training.communication.backends.gloo import SLOWEST_TIMEOUT_S
 from distroml.runtime.training.state.values.stateful import parameters_of
 from distroml.runtime.training.state.values.torch_calls import tensors_among
@@ -256,7 +255,8 @@ class WarmLoop:
             self._add_hooks()
             self._stays = True
             training.is_discarded = link.on_error = self._survives
-            log.rank().tell("Stays", True)
+            link.on_link_error = self._loses_link
+            log.rank().tell("Stays", True, link.joins_gpus)
 
     def _why_not_staying(self) -> Obstacle | None:
         if self._recoveries >= MAX_RECOVERIES:
@@ -279,10 +279,18 @@ class WarmLoop:
         """Wait for the worker's decision about an error, and return whether the step is discarded."""
         if self._orders is None or not self._stays:
             return False
+        if link.joins_gpus and (found := network_error_in(str(error))):
+            return self._loses_link(found) and self._orders.await_discard(HOLD_S)
         may_be_held = self._is_armed and is_peer_connection_error(str(error))
         if may_be_held:
             log.rank().tell("LostPeer")
         return self._orders.await_discard(HOLD_S * may_be_held)
+
+    def _loses_link(self, error: str) -> bool:
+        """Have the worker end the generation for an error among GPUs, and return whether this process can stay."""
+        if self._stays:
+            log.rank().tell("LostPeer", error)
+        return self._stays
 
     # --- after a failure ---
 
@@ -298,8 +306,6 @@ class WarmLoop:
     def _why_not_discarding(self) -> Obstacle | None:
         if not self._stays:
             return NotWarm.NO_LONGER_STAYS()
-        if error := torch_compat.error_in_groups():
-            return NotWarm.NCCL_ERROR(error=error)
         if log.rank().is_saving_in_background():
             return NotWarm.BACKGROUND_SAVE()
         return link.obstacle or self._why_not_staying()
@@ -309,8 +315,6 @@ class WarmLoop:
             return NotWarm.OTHER_GROUPS()
         if self.is_rehearsing and done < REHEARSED_STEPS and recorded.has_similar_wrappers:
             return NotWarm.SIMILAR_MODELS()
-        if link.names and has_captured_graph():
-            return NotWarm.CUDA_GRAPH()
         return self._objects.hooks.change()
 
     def _add_hooks(self) -> None:
