@@ -895,6 +895,8 @@ class GroupProgress(TypedDict):
     entered: int
     completed: int
     recent: NotRequired[list[Collective]]
+    has_started: NotRequired[bool | None]
+    pending_bytes: NotRequired[int]
 
 
 class Standing(TypedDict):
@@ -908,6 +910,9 @@ class Standing(TypedDict):
     failed_at_once: NotRequired[bool]
     peers: NotRequired[list[int]]
     groups: NotRequired[list[GroupProgress]]
+    timeout_s: NotRequired[float]
+    device: NotRequired[str]
+    gpu: NotRequired[str]
 
 
 HoldupKind = Literal["arrived", "circle", "late", "mismatch", "nobody_waits", "too_late", "unclear", "uneven"]
@@ -1054,6 +1059,7 @@ class Cause(TypedDict):
     code: NotRequired[CauseCode | None]
     moment: NotRequired[Moment | None]
     refusal: NotRequired[Refusal | None]
+    exchanged: NotRequired[str]
 
 
 Remedy = Literal["move", "none", "restart", "roll_back", "stop"]

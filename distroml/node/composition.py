@@ -381,6 +381,7 @@ class Composition:
             clock=clock,
             propose=self.proposer.propose,
             review=self.inspection.with_stacks,
+            take_sight=self.inspection.sight,
             stores=stores,
             settings=CoordinatorSettings(
                 detector=detector_settings(settings),

@@ -37,6 +37,7 @@ def values(index, uuid):
         "memory.total": 16384,
         "memory.used": 1024,
         "utilization.gpu": 50,
+        "utilization.memory": 30 * marked(f"busy-{uuid}"),
         "driver_version": host["driver"],
         "ecc.errors.uncorrected.volatile.total": int(
             marked(f"broken-{uuid}") and not marked(f"silent-{uuid}")

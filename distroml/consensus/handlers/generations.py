@@ -342,7 +342,8 @@ def _fail_generation(state: ClusterState, context: Context, command: c.FailGener
     )
     counted = command.cause.kind not in BLAMELESS
     attempt = command.attempt if state.level >= Feature.IN_PLACE_ATTEMPTS else None
-    is_strike = counted and not job.is_exempt_from_strikes(attempt)
+    is_trial = bool(command.cause.exchanged) and state.level >= Feature.SPARES_IN_TURN
+    is_strike = counted and not (is_trial or job.is_exempt_from_strikes(attempt))
     has_saved = command.has_saved and state.level >= Feature.SAVES_AS_PROGRESS
     progressed = has_saved or job.made_progress(command.highest_step, command.observed_at)
     strikes = 0 if progressed else job.strikes

@@ -128,6 +128,8 @@ class Cause(Struct, frozen=True, gc=False, kw_only=True):
     moment: Moment | None = None
     refusal: Refusal | None = None
     """Why no restart has followed."""
+    exchanged: str = ""
+    """The node in whose place a spare is tried next. That calls no host broken, and such a restart is no strike."""
 
 
 class Culprit(Struct, frozen=True, gc=False, array_like=True, order=True):

@@ -141,3 +141,5 @@ class ScriptFact(Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True
     """Whether a connection of the script has failed, and it waits for the generation to end instead of raising that."""
     plan: Plan | None = None
     """The plan that the rank follows. Workers of release 0.5.0 report none."""
+    moves_data: bool = False
+    """Whether the script reads or writes much without making steps, as in a save or a download."""

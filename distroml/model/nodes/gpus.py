@@ -72,6 +72,8 @@ class GpuSample(Struct, frozen=True, gc=False, kw_only=True):
     """Whether the driver can no longer reach the GPU."""
     recovery_action: str = ""
     """The action that the driver recommends, such as ``Reset``, ``Reboot`` or ``Drain and Reset``, or empty."""
+    memory_busy_percent: int | None = None
+    """The share of the time in which its memory was read or written. A kernel that only waits leaves that at 0."""
 
 
 class GpuReadings(Struct, frozen=True, gc=False, kw_only=True):

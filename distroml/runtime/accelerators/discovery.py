@@ -183,7 +183,11 @@ class GpuDiscovery:
         sample = self._cards[device.uuid].sample
         if device.mig:  # shares its parent's faults; its own usage is not reported
             return replace(
-                sample, uuid=device.uuid, utilization_percent=None, memory_used_bytes=None
+                sample,
+                uuid=device.uuid,
+                utilization_percent=None,
+                memory_used_bytes=None,
+                memory_busy_percent=None,
             )
         return sample
 

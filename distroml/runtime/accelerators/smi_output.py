@@ -16,6 +16,7 @@ FIELDS: Final = (
     "memory.total",
     "memory.used",
     "utilization.gpu",
+    "utilization.memory",
     "driver_version",
     "ecc.errors.uncorrected.volatile.total",
     "mig.mode.current",
@@ -80,6 +81,7 @@ def _card(row: dict[str, str]) -> Card:
         sample=GpuSample(
             uuid=row["uuid"],
             utilization_percent=_number(row.get("utilization.gpu", "")),
+            memory_busy_percent=_number(row.get("utilization.memory", "")),
             memory_used_bytes=None if used is None else used * MIB,
             ecc_errors=_number(row.get("ecc.errors.uncorrected.volatile.total", "")),
             lost=any(map(reports_lost_gpu, row.values())),

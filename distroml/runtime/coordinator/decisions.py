@@ -55,6 +55,8 @@ class Failed(Struct, frozen=True, kw_only=True):
     """Whether a script's process had outlived the generation before."""
     is_hopeless: bool = False
     """Whether ``fatal_errors`` expects the error in every retry, and no other hosts are left to try."""
+    exchangeable: tuple[str, ...] = ()
+    """The generation's nodes whose place a spare could take, in the order of their ranks."""
 
     @property
     def strikes(self) -> int:

@@ -35,10 +35,12 @@ from distroml.model.commands import (
 )
 from distroml.model.commands.cluster import LocateNode
 from distroml.model.commands.health import ReadmitHost
+from distroml.model.jobs.evidence.stacks import Stacks
 from distroml.runtime.coordinator.autoscaling.queue_reasons import with_pools
 from distroml.runtime.coordinator.checkpoints.committing import Committer
 from distroml.runtime.coordinator.checkpoints.storage_quota import StorageMeter
-from distroml.runtime.coordinator.decisions import Decision, WriteManifest
+from distroml.runtime.coordinator.decisions import Decision, WriteManifest, running
+from distroml.runtime.coordinator.lifecycle.restarts.early import is_look_due
 from distroml.runtime.coordinator.look_ahead import with_next_generations
 from distroml.runtime.coordinator.monitoring.facts import (
     Facts,
@@ -50,6 +52,7 @@ from distroml.runtime.coordinator.monitoring.failure_detector import (
     DetectorSettings,
     Listening,
 )
+from distroml.runtime.coordinator.monitoring.hangs.pauses import Sight
 from distroml.runtime.coordinator.monitoring.log_clock import LogClock, is_measured
 from distroml.runtime.coordinator.monitoring.observations import Observations
 from distroml.runtime.coordinator.monitoring.report_relay import PASS_ON_MOST_S
@@ -85,6 +88,8 @@ STALL_S = 1.0
 PROPOSE_TIMEOUT_S = 5.0
 MAX_UNDER_WAY = 256
 """The most jobs and nodes with pending proposals; the rest wait for the next turn."""
+MAX_LOOKS = 4
+"""The most jobs whose stacks are taken at once to see if they hang."""
 REFUSED_PAUSE_S = 0.5
 """How long a job or node is left alone after a proposal that failed or was refused, to avoid a
 tight retry loop."""
@@ -146,6 +151,7 @@ class Coordinator:
         is_deleting: returns whether this node's garbage collector is deleting a directory.
         clock: the source of timestamps for this node's proposals.
         review: returns a decision as it is to be proposed, given the stacks of ranks that hang.
+        take_sight: returns where a job's ranks stand.
     """
 
     def __init__(
@@ -162,12 +168,17 @@ class Coordinator:
         is_deleting: Callable[[str], bool] = lambda directory: False,
         clock: LogClock | None = None,
         review: Callable[[Decision], Awaitable[Decision]] | None = None,
+        take_sight: Callable[[Job], Awaitable[Sight]] | None = None,
     ) -> None:
         self._node = node
         self._raft = raft
         self._replica = replica
         self._observations = observations
         self._propose, self._review = propose, review
+        self._take_sight = take_sight
+        self._sights: dict[str, Sight] = {}
+        """The newest sight of each job that is in a pause."""
+        self._looking: set[str] = set()
         self._settings = settings
         self._may_decide = may_decide
         self._clock = clock or LogClock(time.time, time.monotonic)
@@ -328,8 +339,36 @@ class Coordinator:
         if any(self._is_new_failure(decision) for decision in decisions):
             decisions = with_next_generations(state, self._facts, now, settings, decisions, nodes)
         self._carry_out(decisions, now.monotonic_s)
+        self._watch_pauses(active, self._facts, now)
         is_busy, self._queue_grew = bool(decisions) or self._queue_grew, False
         self._is_steady = not is_busy and is_steady(active, self._facts)
+
+    def _watch_pauses(self, active: Sequence[Job], facts: Facts, now: Now) -> None:
+        """Take the stacks of the scripts that have made no step for long, in the background."""
+        self._sights = {
+            job_id: sight
+            for job_id, sight in self._sights.items()
+            if job_id in facts.pauses and sight.at_s >= facts.pauses[job_id].since_s
+        }
+        hang = self._settings.reconciler.hang
+        for job in active if self._take_sight else ():
+            is_free = job.job_id not in self._looking and len(self._looking) < MAX_LOOKS
+            is_seen = job.generation and job.spec.script and job.job_id not in facts.skipped
+            if is_free and is_seen and is_look_due(running(job, facts), facts, now, hang):
+                self._looking.add(job.job_id)
+                self._start(self._look_at(job, now.monotonic_s))
+
+    async def _look_at(self, job: Job, at_s: float) -> None:
+        assert self._take_sight is not None
+        try:
+            sight = await self._take_sight(job)
+        except Exception:
+            _log.exception("%s: its stacks could not be taken", job.job_id)
+            sight = Sight(stacks=Stacks(), all_wait=False)
+        finally:
+            self._looking.discard(job.job_id)
+        self._sights[job.job_id] = replace(sight, generation=job.generation_number, at_s=at_s)
+        self.kick()
 
     def _is_new_failure(self, decision: Decision) -> bool:
         action = decision.action
@@ -375,6 +414,7 @@ class Coordinator:
             },
             full=self._storage.full(self._replica.state, state, now.monotonic_s),
             skipped=rotation.skipped(state, active, nodes, before) if rotation else frozenset(),
+            sights=self._sights,
         )
 
     def _detector_settings(self) -> DetectorSettings:

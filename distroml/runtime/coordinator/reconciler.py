@@ -71,6 +71,7 @@ from distroml.runtime.coordinator.lifecycle.failing import (
     end_if_out_of_restarts,
     evidence_of,
     fail_generation,
+    fail_if_all_wait,
     fail_when_known,
     hanging,
     is_beyond_start,
@@ -387,6 +388,8 @@ def _supervise(turn: Turn, run: RunView, work: RunView, at: Progress) -> list[De
             blamed = blamed or hanging(turn, run)
     if blamed is not None:
         return fail_generation(turn, run, blamed, [])
+    if failing := fail_if_all_wait(turn, run):
+        return failing
     if run.generation.running_at is None:
         return _take_over(turn, run, work)
     if _steps_are_due(run):

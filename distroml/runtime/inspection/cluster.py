@@ -17,11 +17,12 @@ from distroml.model.jobs.evidence.stacks import Stacks
 from distroml.model.levels import Feature
 from distroml.runtime.agent.processes.local_worker import LocalWorker
 from distroml.runtime.coordinator.decisions import Decision
+from distroml.runtime.coordinator.monitoring.hangs.pauses import Sight
 from distroml.runtime.inspection import wire
 from distroml.runtime.inspection.dumps import fitted, merged, unanswered
 from distroml.runtime.inspection.exchange import Exchange, Links
 from distroml.runtime.inspection.holdups.amending import amended, may_be_hang, reconsidered
-from distroml.runtime.inspection.holdups.finding import holdup_in, odd_first
+from distroml.runtime.inspection.holdups.finding import all_wait, holdup_in, odd_first
 from distroml.runtime.inspection.local_stacks import LocalStacks
 from distroml.runtime.inspection.sessions import START_S, Sessions
 
@@ -95,6 +96,13 @@ class Inspection:
         holdup = holdup_in(whole, [member.rank for member in generation.members])
         return replace(fitted(odd_first(whole, holdup), MAX_STACKS_BYTES), holdup=holdup)
 
+    async def sight(self, job: Job) -> Sight:
+        """Return where the ranks of a job stand that may well be healthy, so no dump is forced."""
+        assert job.training_generation is not None
+        stacks = await self.stacks(job, force=False)
+        ranks = [member.rank for member in job.training_generation.members]
+        return Sight(stacks=stacks, all_wait=all_wait(stacks, ranks))
+
     async def with_stacks(self, decision: Decision) -> Decision:
         """Return a decision about a hang with the ranks' stacks, and with the blame and the end that these call for.
 
@@ -119,13 +127,16 @@ class Inspection:
         is_late = is_attempt and cause.kind is FailureKind.START_TIMEOUT
         if not (is_late or may_be_hang(job, command)) or state.level < Feature.HANG_STACKS:
             return command
-        stacks = await self.stacks(job, HANG_STACKS_S)
+        # A decision that was made from stacks keeps them.
+        stacks = cause.stacks or await self.stacks(job, HANG_STACKS_S)
         if not is_late:
             assert stacks.holdup is not None
             nodes = {member.rank: member.node for member in job.training_generation.members}
             if (with_holdup := amended(job, command, failure_text, stacks.holdup, nodes)) is None:
                 return command
             command = with_holdup
+        assert command.cause is not None
+        command = replace(command, cause=replace(command.cause, stacks=None))
         assert command.cause is not None
         has_holdup = not is_late and state.level >= Feature.CLUES
         stacks = replace(stacks, standings=(), holdup=stacks.holdup if has_holdup else None)

@@ -27,6 +27,7 @@ from distroml.runtime.coordinator.monitoring.facts import (
     look,
 )
 from distroml.runtime.coordinator.monitoring.failure_detector import Health
+from distroml.runtime.coordinator.monitoring.hangs.pauses import Sight
 from distroml.runtime.coordinator.reconciler import (
     Decision,
     WriteManifest,
@@ -54,6 +55,7 @@ class Scene:
         self.reports: dict[str, NodeReport] = {}
         self.writing: set[CheckpointKey] = set()
         self.write_failures: dict[CheckpointKey, str] = {}
+        self.sights: dict[str, Sight] = {}
         for name in nodes:
             self.log.ok(node(name, slots=slots), at=self.wall_s)
             self.hears(name)
@@ -206,6 +208,7 @@ class Scene:
             writing=frozenset(self.writing),
             write_failures=self.write_failures,
             full=full_projects(self.log.state, self.log.state),
+            sights=self.sights,
         )
         return reconcile(self.log.state, self.facts, now, self.settings)
 

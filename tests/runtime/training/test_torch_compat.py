@@ -190,6 +190,7 @@ def test_private_torch_names_used_inside_scripts_are_declared() -> None:
     ]
     declared = [one.name for one in torch_compat._PRIVATE if one.part is Part.SCRIPTS]
     declared.append("_dump_nccl_trace")  # only builds with NCCL have it, so it cannot be probed
+    declared.append("_cuda_hasPrimaryContext")  # likewise, only builds with CUDA
     declared.append("_torchdynamo_disable")  # a mark on functions, which only torch's code names
     private_parts = [
         {part for name in names for part in name.split(".") if part.startswith("_")}

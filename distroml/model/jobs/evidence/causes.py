@@ -94,7 +94,9 @@ CAUSES: Final[dict[CauseCode, Explanation]] = {
         "If it only needs longer, raise the timeout of init_process_group.",
     ),
     CauseCode.STANDSTILL: Explanation(
-        _ONCE, "no rank completed a step within the hang limit", _RAISE_LIMIT
+        _ONCE,
+        "no rank completed a step within the hang limit, or all ranks waited far longer than a step",
+        _RAISE_LIMIT,
     ),
     CauseCode.NOT_WAITING: Explanation(
         _ONCE, "a rank stayed outside of any collective until the hang limit", _RAISE_LIMIT

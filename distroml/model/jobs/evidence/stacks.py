@@ -88,6 +88,10 @@ class GroupProgress(Struct, frozen=True, gc=False, kw_only=True):
     """The sequence number up to which no collective is pending."""
     recent: tuple[Collective, ...] = ()
     """The collectives around the first pending one, or else the last ones."""
+    has_started: bool | None = None
+    """Whether the rank's GPU has come to the first pending one, or None if no start event tells."""
+    pending_bytes: int = 0
+    """The size of that collective."""
 
 
 class Spot(Struct, frozen=True, gc=False, kw_only=True):
@@ -121,6 +125,12 @@ class Standing(Struct, frozen=True, gc=False, kw_only=True):
     """The ranks with which a send or a receive is pending."""
     groups: tuple[GroupProgress, ...] = ()
     """The rank's process groups, starting with the one used last."""
+    timeout_s: float = 0.0
+    """The longest timeout of the groups in which the rank waits, or 0 if it is unknown."""
+    device: str = ""
+    """The rank's device, such as ``cuda:1``, if that is not known to have come to any of the pending collectives."""
+    gpu: str = ""
+    """The UUID of that device."""
 
 
 class Place(Struct, frozen=True, gc=False, kw_only=True):
@@ -151,7 +161,10 @@ class HoldupKind(StrEnum):
     """Members of a group have entered different collectives."""
     CIRCLE = "circle"
     ARRIVED = "arrived"
-    """All members of a group have entered a collective, which does not complete."""
+    """All members of a group have entered a collective, which does not complete.
+
+    If ranks are at fault, their processes have queued it, but their GPUs have never started it.
+    """
     NOBODY_WAITS = "nobody_waits"
     UNCLEAR = "unclear"
 

@@ -55,6 +55,8 @@ from distroml.runtime.coordinator.lifecycle.fatal_errors import (
     may_be_host_specific,
     untried,
 )
+from distroml.runtime.coordinator.lifecycle.restarts.early import endless_wait, is_worth_acting
+from distroml.runtime.coordinator.lifecycle.restarts.exchanges import exchangeable, with_exchange
 from distroml.runtime.coordinator.lifecycle.restarts.moments import with_moment
 from distroml.runtime.coordinator.lifecycle.restarts.refusals import is_own_error, refusal_of
 from distroml.runtime.coordinator.lifecycle.retries import (
@@ -197,7 +199,9 @@ def fail_generation(
         has_progressed=progressed,
         has_survivors=any(fact.marks.has_survived for fact in run.ranks.values()),
         is_hopeless=fatal is not None and not ruled_out and not is_excused,
+        exchangeable=exchangeable(turn, run),
     )
+    failed = with_exchange(failed)
     if refusal := refusal_of(failed):
         detailed = fatal if fatal and refusal is Refusal.HOPELESS else reason
         why = _final_reason(turn, failed, refusal, verdict.reason, detailed)
@@ -207,7 +211,7 @@ def fail_generation(
     command = FailGeneration(
         job_id=job.job_id,
         generation=number,
-        cause=verdict.cause,
+        cause=failed.cause,
         collateral=verdict.collateral,
         culprits=verdict.culprits,
         observed_at=verdict.observed_at,
@@ -513,6 +517,14 @@ def hanging(turn: Turn, run: RunView) -> Blame | None:
     moment = Moment(still_s=hang.since_s if hang.code in STANDSTILLS else None)
     cause = replace(verdict.cause, code=hang.code, moment=moment)
     return replace(verdict, cause=cause, observed_at=turn.now.wall_s - hang.since_s)
+
+
+def fail_if_all_wait(turn: Turn, run: RunView) -> list[Decision]:
+    """Return the decisions that end a wait of all ranks early, or none if it is left to the script's timeout."""
+    verdict = endless_wait(turn, run)
+    decisions = fail_generation(turn, run, verdict, []) if verdict else []
+    failed = decisions[-1].failed if decisions else None
+    return decisions if failed and is_worth_acting(failed) else []
 
 
 def lost_at_the_end(

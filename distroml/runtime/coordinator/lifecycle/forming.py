@@ -41,6 +41,7 @@ from distroml.runtime.coordinator.lifecycle.completion import finish
 from distroml.runtime.coordinator.lifecycle.failure_cause import MAX_REASON_BYTES
 from distroml.runtime.coordinator.lifecycle.planned import spares
 from distroml.runtime.coordinator.lifecycle.planned.resizing import is_settled, unusable_gpus
+from distroml.runtime.coordinator.lifecycle.restarts.exchanges import left_by
 from distroml.runtime.coordinator.lifecycle.retries import avoided_by, should_leave
 from distroml.runtime.coordinator.lifecycle.scripts import holds_state
 from distroml.runtime.coordinator.monitoring.facts import (
@@ -140,6 +141,9 @@ def _for_whole_nodes(request: Request, job: Job, freeing: tuple[str, ...]) -> Re
     awaited = [node for node in freeing if node in former or not former][:MAX_NAMED_NODES]
     held = f"slots are about to be free on {', '.join(awaited)}" if awaited else ""
     avoided = request.avoided if request.leaves else ()
+    if job.incidents and job.incidents[-1].cause.exchanged:
+        request, avoided = replace(request, leaves=True), ()
+    avoided = tuple(dict.fromkeys(avoided + left_by(job)))
     if job.incidents and code_of(cause := job.incidents[-1].cause) is CauseCode.HOST_LEAVES:
         request = replace(request, barred=request.barred | {cause.node or ""})
     return replace(request, whole_nodes=former, held=request.held or held, avoided=avoided)

@@ -18,6 +18,7 @@ from distroml.model import Generation, Job, JobStatus, Member, Node, NodeStatus
 from distroml.model.reports import Former, NodeReport, WorkerFact, WorkerPhase
 from distroml.runtime.coordinator.monitoring.failure_detector import Health
 from distroml.runtime.coordinator.monitoring.hangs.deadlines import HangSettings, waits_for_data
+from distroml.runtime.coordinator.monitoring.hangs.pauses import Pause, Sight, followed
 from distroml.runtime.coordinator.monitoring.node_clocks import on_our_clock
 
 MUTE_S = 1.5
@@ -36,7 +37,7 @@ class Now(Struct, frozen=True, gc=False):
 class RestartPolicy(StrEnum):
     """The policy for which failures of a script lead to a restart.
 
-    Under ``EXTERNAL`` and ``COUNTED``, hangs are detected only if the job sets ``hang_limit_s``.
+    Under ``EXTERNAL`` and ``COUNTED``, a job without ``hang_limit_s`` hangs only if all of its ranks wait.
     """
 
     PROGRESS = "progress"
@@ -200,6 +201,8 @@ class Facts(Struct, frozen=True, gc=False, kw_only=True):
     nodes: dict[str, NodeFacts]
     node_sightings: dict[str, NodeFirstSeen] = {}
     sightings: dict[str, FirstSeen] = {}
+    pauses: dict[str, Pause] = {}
+    """The time since the last step of each script that has ranks."""
     observed_s: float = 0.0
     """When these facts were collected (monotonic)."""
     writing: frozenset[CheckpointKey] = frozenset()
@@ -227,6 +230,7 @@ def look(
     began_s: Mapping[str, float] | None = None,
     full: frozenset[str] = frozenset(),
     skipped: frozenset[str] = frozenset(),
+    sights: Mapping[str, Sight] | None = None,
 ) -> Facts:
     """Build the facts for one reconciler pass, carrying first-seen times over from ``previous``, if any."""
     seen = previous.sightings if previous else {}
@@ -249,7 +253,22 @@ def look(
         if before is None or job.job_id not in skipped:
             before = _sighting(before, job, facts, now.monotonic_s)
         facts.sightings[job.job_id] = before
+        pause = previous.pauses.get(job.job_id) if previous else None
+        if job.spec.script is not None and job.generation and job.job_id not in skipped:
+            pause = _pause(pause, job, job.generation, facts, (sights or {}).get(job.job_id))
+        if pause is not None:
+            facts.pauses[job.job_id] = pause
     return facts
+
+
+def _pause(
+    before: Pause | None, job: Job, generation: Generation, facts: Facts, sight: Sight | None
+) -> Pause:
+    hosts = {member.node for member in generation.members} if sight else set()
+    reports = (facts.nodes[name].report for name in hosts if name in facts.nodes)
+    readings = [report.gpus for report in reports if report and report.gpus]
+    ranks = ranks_of(job, generation, facts)
+    return followed(before, generation.number, ranks, readings, sight, facts.observed_s)
 
 
 def sighting_of(job: Job, facts: Facts) -> FirstSeen:

@@ -21,6 +21,7 @@ from distroml.model.jobs.evidence.stacks import Activity, Holdup, HoldupKind, Pr
 from distroml.runtime.accelerators.health.device_errors import TIMED_OUT
 from distroml.runtime.coordinator.decisions import Failed
 from distroml.runtime.coordinator.lifecycle.failure_cause import MAX_ERROR_BYTES
+from distroml.runtime.coordinator.lifecycle.restarts.exchanges import with_exchange
 from distroml.runtime.coordinator.lifecycle.restarts.refusals import refusal_of
 from distroml.runtime.coordinator.monitoring.hangs.deadlines import (
     NOBODY,
@@ -102,17 +103,18 @@ def amended(
 
 
 def reconsidered(command: _Command, failed: Failed) -> _Command:
-    """Return the end of the run instead of a restart, if the stacks in the command's cause show that it is of no use."""
+    """Decide again on a restart and on the host that a spare replaces, by the stacks in the command's cause."""
     if not isinstance(command, FailGeneration):
         return command
-    if (refusal := refusal_of(replace(failed, cause=command.cause))) is None:
-        return command
+    failed = with_exchange(replace(failed, cause=command.cause))
+    if (refusal := refusal_of(failed)) is None:
+        return replace(command, cause=failed.cause)
     return FinishRun(
         job_id=command.job_id,
         generation=command.generation,
         status=JobStatus.FAILED,
         reason=command.reason,
-        cause=replace(command.cause, refusal=refusal),
+        cause=replace(command.cause, refusal=refusal, exchanged=""),
         collateral=command.collateral,
         culprits=command.culprits,
         observed_at=command.observed_at,
@@ -137,7 +139,9 @@ def _timeout_in(cause: Cause) -> str:
 def _is_no_fault_of_a_link(holdup: Holdup) -> bool:
     if holdup.kind is HoldupKind.CIRCLE:  # a lost message leaves its sender free to go on
         return len({place.standing.activity is Activity.MESSAGE for place in holdup.places}) == 1
-    return holdup.kind not in (HoldupKind.ARRIVED, HoldupKind.NOBODY_WAITS, HoldupKind.UNCLEAR)
+    if holdup.kind is HoldupKind.ARRIVED:
+        return bool(holdup.ranks)
+    return holdup.kind not in (HoldupKind.NOBODY_WAITS, HoldupKind.UNCLEAR)
 
 
 def _as_hang(cause: Cause, holdup: Holdup, code: CauseCode) -> Cause:

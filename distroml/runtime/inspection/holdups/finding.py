@@ -1,6 +1,7 @@
 """Follows who waits for whom to the ranks that wait for nobody.
 
-A rank is blamed only if it is suspended, is awaited and waits for nobody, or differs from a majority of its group.
+A rank is blamed only if it is suspended, is awaited and waits for nobody, differs from a majority of its group, or has a
+GPU that has not started the collective in which other GPUs wait.
 """
 
 from __future__ import annotations
@@ -65,6 +66,24 @@ def holdup_in(taken: Stacks, ranks: Collection[int]) -> Holdup:
         others=sum(len(place.standing.ranks) for place in places[MAX_PLACES:]),
         is_computing=any(standing.state is ProcessState.RUNNING for standing in free),
     )
+
+
+def all_wait(taken: Stacks, ranks: Collection[int]) -> bool:
+    """Return whether all ``ranks`` wait for each other, so that no code that they may still run could end the wait."""
+    scene = _Scene(_standings(taken, ranks))
+    kind, standings = scene.conclude()[0], scene.standings.values()
+    is_held = any(
+        its.state in (ProcessState.STOPPED, ProcessState.FAILED)
+        or its.activity is Activity.DEBUGGER
+        for its in standings
+    )
+    if is_held or len(scene.waits) < len(ranks):
+        return False
+    if kind is HoldupKind.MISMATCH or scene.stuck_collectives():
+        return True
+    # Otherwise a pending collective proves nothing, since its rank may be on the way to the next.
+    is_blocked = all(its.activity is Activity.COLLECTIVE for its in standings)
+    return is_blocked and kind is HoldupKind.CIRCLE
 
 
 def odd_first(taken: Stacks, holdup: Holdup) -> Stacks:
@@ -140,7 +159,26 @@ class _Scene:
             return HoldupKind.UNEVEN, () if len(awaited) == len(self.waits) else fewer
         if too_late := self._too_late():
             return HoldupKind.TOO_LATE, too_late
+        if behind := self._behind():
+            return HoldupKind.ARRIVED, behind
         return HoldupKind.UNCLEAR if unknown else self._deadlock(), ()
+
+    def stuck_collectives(self) -> list[dict[int, GroupProgress]]:
+        """Return the pending collectives that all members have entered, each as the progress of those still in it.
+
+        One that no GPU has started is left out, since all of them may be busy with earlier kernels.
+        """
+        stuck = []
+        for by_rank in self._groups.values():
+            first = min(by_rank.values(), key=lambda group: group.completed)
+            inside = {
+                rank: its for rank, its in by_rank.items() if its.completed == first.completed
+            }
+            is_begun = any(its.has_started is not False for its in by_rank.values())
+            is_pending = all(its.completed < its.entered for its in inside.values())
+            if is_pending and is_begun and len(by_rank) == len(first.ranks or self.standings):
+                stuck.append(inside)
+        return stuck
 
     def places(self, guilty: Collection[int]) -> list[Place]:
         """Group the ranks by where they stand: those at fault, those that do not wait, and then the rarest."""
@@ -237,6 +275,22 @@ class _Scene:
             if standings[rank].failed_at_once and (wait.collective, wait.group) in expired
         ]
 
+    def _behind(self) -> set[int]:
+        """Return the ranks whose GPU keeps others waiting, and is itself in no collective or message."""
+        awaited = {
+            rank
+            for inside in self.stuck_collectives()
+            for rank, group in inside.items()
+            if group.has_started is False
+        }
+        behind = {
+            rank
+            for rank in awaited
+            if not (its := self.standings[rank]).peers
+            and not any(group.has_started for group in its.groups)
+        }
+        return behind if 2 * len(behind) <= len(self.standings) else set()
+
     def _deadlock(self) -> HoldupKind:
         """Return the pattern of waits in which no rank is late."""
         waits, standings = self.waits, self.standings
@@ -270,6 +324,8 @@ class _Scene:
     def _place(self, ranks: Sequence[int]) -> Place:
         standing = replace(self.standings[ranks[0]], ranks=tuple(ranks), groups=(), peers=())
         standing = replace(standing, call=standing.call[:MAX_NAME_CHARS])
+        if len(ranks) > 1:
+            standing = replace(standing, device="", gpu="")
         if self._is_unknown(ranks[0]):
             return Place(standing=standing)
         if ranks[0] not in self.waits:

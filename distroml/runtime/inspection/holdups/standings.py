@@ -65,6 +65,9 @@ class _Account(Struct, frozen=True):
     error: _Text = ""
     peers: tuple[int, ...] = ()
     groups: tuple[GroupProgress, ...] = ()
+    timeout_s: float = 0.0
+    device: _Text = ""
+    gpu: _Text = ""
     entered_ago_s: float = math.inf
     """The time since the process has entered its last collective."""
 
@@ -159,6 +162,9 @@ def _of_frames(frames: Sequence[str], own: Container[str], account: _Account) ->
         failed_at_once=_is_loss_of_peer(account.error) and account.entered_ago_s < AT_ONCE_S,
         peers=account.peers,
         groups=account.groups,
+        timeout_s=account.timeout_s,
+        device=account.device,
+        gpu=account.gpu,
     )
 
 

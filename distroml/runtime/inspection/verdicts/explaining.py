@@ -39,6 +39,9 @@ def explain(incident: Incident, setting: Setting) -> Verdict:
         verdict = replace(
             verdict, evidence=(f"{remark[0].upper()}{remark[1:]}.", *verdict.evidence)
         )
+    if node := incident.cause.exchanged:
+        remark = f"A spare is tried in the place of host {setting.host(node)}."
+        verdict = replace(verdict, evidence=(remark, *verdict.evidence))
     clues = incident.cause.clues
     if clues is None or verdict.echoes or not (verdict.ranks or verdict.hosts):
         return verdict

@@ -21,6 +21,7 @@ from distroml.model.jobs.evidence.stacks import (
     Stacks,
     Standing,
 )
+from distroml.model.nodes.gpus import short_uuid
 from distroml.runtime.accelerators.health.device_errors import TIMED_OUT
 from distroml.runtime.inspection.holdups.finding import WAITING, holdup_in
 from distroml.runtime.inspection.verdicts.verdict import Setting, Verdict, VerdictKind
@@ -60,6 +61,8 @@ def explain(incident: Incident, setting: Setting) -> Verdict | None:
         holdup.kind is HoldupKind.LATE
         and holdup.places[0].standing.state is not ProcessState.STOPPED
     )
+    # Without a limit of the user's, a slow link or a long kernel may have been taken for a hang.
+    may_be_slow |= holdup.kind is HoldupKind.ARRIVED and setting.spec.hang_limit_s is None
     advice = f"{verdict.advice} {remedy}".strip() if may_be_slow else verdict.advice
     return replace(verdict, evidence=(*trigger, *verdict.evidence), advice=advice)
 
@@ -125,6 +128,8 @@ def _conclusion(holdup: Holdup, setting: Setting) -> tuple[str, str]:
                 f"the ranks wait for each other: {sides}",
                 f"{_SAME_CALLS}, and each send needs its receive. Compare the lines above.",
             )
+        case HoldupKind.ARRIVED if holdup.ranks:
+            return _of_gpus_behind(holdup, setting)
         case HoldupKind.ARRIVED:
             stuck = next((place for place in places if not place.awaited), places[0])
             return (
@@ -173,6 +178,16 @@ def _of_late(holdup: Holdup, setting: Setting) -> tuple[str, str]:
         if standing.activity is Activity.LOADER and standing.loader is None:
             advice = "Run with num_workers=0 to see where the loading stops."
     return f"{who} {what}{_meanwhile(holdup)}", advice
+
+
+def _of_gpus_behind(holdup: Holdup, setting: Setting) -> tuple[str, str]:
+    place, is_one = holdup.places[0], len(holdup.ranks) == 1
+    standing, subject = place.standing, "the GPU" if is_one else "the GPUs"
+    which = f" ({standing.device}, {short_uuid(standing.gpu)})" if is_one and standing.gpu else ""
+    return (
+        f"{subject} of {setting.who(holdup.ranks)}{which} never arrived at {_call(place)}, in which other GPUs wait",
+        CAUSES[CauseCode.DEVICE].advice,
+    )
 
 
 def _meanwhile(holdup: Holdup) -> str:
@@ -252,7 +267,11 @@ def _position(spot: Spot) -> str:
 def _lines(place: Place, holdup: Holdup, setting: Setting) -> Iterator[str]:
     """Describe the ranks at one place. Only the first place has all of its frames."""
     standing = place.standing
-    yield f"{_upper(setting.who(standing.ranks))}: {_doing(place)}"
+    doing = _doing(place)
+    if holdup.kind is HoldupKind.ARRIVED and standing.ranks[0] in holdup.ranks:
+        call = _described(place.collective, place) if place.collective else _call(place)
+        doing = f"has queued {call}, which its GPU has not started"
+    yield f"{_upper(setting.who(standing.ranks))}: {doing}"
     is_first = place is holdup.places[0]
     spot = standing.loader if standing.loader is not None else standing.spot
     if is_first:

@@ -66,13 +66,27 @@ SILENT = [Process(Dump(problem="did not respond within 1.2 s"), "SSSS")], {}
 FINISHED = [], {"phase": WorkerPhase.FINISHING}
 
 
-def holdup_of(*ranks):
+def queued(
+    has_started, entered=11, *, size_bytes=20, name="nccl:0", ranks=(), others=(), **details
+):
+    """Return a rank whose process has queued an all-reduce for its GPU, and has run ahead."""
+    own = group(entered, "all_reduce", name=name, ranks=ranks)
+    own |= {"has_started": has_started, "pending_bytes": size_bytes}
+    gpu = {} if has_started else {"device": "cuda:3", "gpu": "GPU-0123456789"}
+    return rank(groups=[own, *others], states="RRRR", line="loss.item()", **gpu | details)
+
+
+def stacks_of(*ranks):
     parts = []
     for number, (processes, fields) in enumerate(ranks):
         fields = {"phase": WorkerPhase.TRAINING} | fields
         fact = WorkerFact(job_id="j", run_id="r", generation=1, rank=number, **fields)
         parts.append(Stacks(standings=(standing_of(fact, processes),)))
-    return holdup_in(merged(parts), range(len(ranks)))
+    return merged(parts)
+
+
+def holdup_of(*ranks):
+    return holdup_in(stacks_of(*ranks), range(len(ranks)))
 
 
 def setting(count, **fields):

@@ -34,7 +34,7 @@ def refusal_of(failed: Failed) -> Refusal | None:
             refusal = Refusal.OWN_ERROR
         elif job.restarts >= job.spec.max_restarts:
             refusal = Refusal.USED_UP
-    is_stuck = failed.is_strike and failed.strikes >= job.spec.max_restarts
+    is_stuck = failed.is_strike and not cause.exchanged and failed.strikes >= job.spec.max_restarts
     return refusal or (Refusal.NO_PROGRESS if is_stuck else None)
 
 
@@ -52,7 +52,7 @@ def _unless_asked(failed: Failed) -> Refusal | None:
         return Refusal.OWN_ERROR
     if moment.is_at_end and cause.code in _UNPLANNED:
         return Refusal.SCRIPT_ENDED
-    if _prospect(cause) is not Prospect.UNLESS_REPEATED:
+    if _prospect(cause) is not Prospect.UNLESS_REPEATED or cause.exchanged:
         return None
     # A survivor has numbered collectives that a newcomer has not, so their numbers prove nothing.
     if holdup and holdup.kind is HoldupKind.MISMATCH and not failed.has_survivors:

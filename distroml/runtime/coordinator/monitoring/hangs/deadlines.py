@@ -46,6 +46,8 @@ class HangSettings(Struct, frozen=True, gc=False, kw_only=True):
     """The longest deadline, which also applies to evaluations and before any step has been timed."""
     limit_s: float | None = None
     """The job's ``hang_limit_s``, which overrides the computed deadline."""
+    waiting_floors: float = 5.0
+    """The least time for which all ranks of a script must be seen to wait, in ``floor_s``, which is the time between two looks."""
 
 
 class Hang(Struct, frozen=True, kw_only=True):

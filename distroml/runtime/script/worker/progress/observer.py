@@ -30,6 +30,8 @@ BUSY_SHARE = 0.03
 """The share of a core from which a script counts as busy. Threads that wait for other ranks use less."""
 BUSY_BYTES = 64 * 1024
 """The amount of I/O between two polls from which a script counts as busy."""
+MOVING_BYTES = 1024 * 1024
+"""The same for a script that saves or downloads. Logs and stack dumps are less."""
 FIRST_STEP_S = 3600.0
 """The time after the last output for which a script that computes may be loading, or compiling its first step."""
 LAST_BEGINNING_S = 600.0
@@ -62,6 +64,8 @@ class Observer:
         self.signs_of_life = 0
         self.evaluating = False
         """Whether the script is busy without making steps, as in an evaluation."""
+        self.moves_data = False
+        """Whether the script has read or written much between the last two surveys, without making a step."""
         self.is_chatty = False
         """Whether the script has printed or logged much between the last two surveys."""
         self._readings = 0
@@ -114,6 +118,8 @@ class Observer:
         busy |= abs(self._moved_bytes - moved_before) >= BUSY_BYTES or any(
             map(waits_for_disk, pids)
         )
+        is_moving = self._moved_bytes - moved_before >= MOVING_BYTES
+        self.moves_data = is_moving and progress.step == self._step
         if (progress.step, log_bytes) != (self._step, self._log_bytes):
             self._advanced_s = now_s
         # A thread that works now and then must not begin a new evaluation each time, for ever.

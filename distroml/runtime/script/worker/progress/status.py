@@ -82,7 +82,9 @@ class Status:
         numerics = progress.numerics(now_s)
         if script is not None:
             script = replace(script, numerics=numerics, pace=progress.warnings.pace)
-            script = replace(script, appended=progress.appended_again)
+            script = replace(
+                script, appended=progress.appended_again, moves_data=observer.moves_data
+            )
         position = self.position._replace(
             phase=joining if joins else WorkerPhase.TRAINING,
             step=progress.step,

@@ -62,6 +62,7 @@ _configuring = threading.Lock()
 
 
 class _Exchange(NamedTuple):
+    number: int
     launched_s: float
     began: torch.Event
     ended: torch.Event
@@ -96,6 +97,8 @@ class DeviceGroup(Group):
         self._under_way: deque[_Exchange] = deque(maxlen=MAX_UNDER_WAY)
         self.launches = 0
         """The number of calls into NCCL so far."""
+        self.pending: tuple[int, bool] | None = None
+        """The number of the oldest call that is late, and whether the GPU has started it."""
         self._connected = {group.rank}
         self._is_watched = self._is_open = False
         self._over, self._drained = threading.Event(), threading.Event()
@@ -198,7 +201,7 @@ class DeviceGroup(Group):
         return kind and f"{kind}; the log of rank {self.rank} has the details"
 
     def _late_exchange(self) -> _Exchange | None:
-        """Return the exchange in which the GPU is waiting for other ranks, if any.
+        """Return the exchange in which the GPU is waiting for other ranks, if any, and update ``pending``.
 
         An exchange that has not started does not count, since it waits for this rank's own kernels.
         """
@@ -206,7 +209,9 @@ class DeviceGroup(Group):
             if time.monotonic() - exchange.launched_s < LATE_S:
                 break
             if not exchange.ended.query():
-                return exchange if exchange.began.query() else None
+                self.pending = exchange.number, (has_started := exchange.began.query())
+                return exchange if has_started else None
+        self.pending = None
         return None
 
     def _abort(self) -> None:
@@ -248,7 +253,7 @@ class DeviceGroup(Group):
                 began = self._mark()
                 yield
                 if began is not None and (ended := self._mark()) is not None:
-                    self._under_way.append(_Exchange(time.monotonic(), began, ended))
+                    self._under_way.append(_Exchange(self.launches, time.monotonic(), began, ended))
             except RuntimeError as error:
                 raise self._group.break_off(operation, str(error)) from error
 

@@ -228,7 +228,7 @@ def _fill(
             for ident, thread in _threads().items()
             if not thread.name.startswith(("MainThread", "Dummy-"))  # such as those of autograd
         }
-        summary = collectives.summary(collectives.recorded(), members, background)
+        summary = collectives.progress(members, background)
         account.update(summary, peers=peers or summary["peers"])
     if place is not None:
         with open(place[0].f_code.co_filename, encoding="utf-8", errors="replace") as source:

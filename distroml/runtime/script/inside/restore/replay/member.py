@@ -37,6 +37,7 @@ from distroml.runtime.script.inside.groups.worker_link import (
     WorkerLink,
     place_in_environment,
 )
+from distroml.runtime.script.inside.injected.evidence import collectives
 from distroml.runtime.script.inside.injected.hooks.imports import awaited_by
 from distroml.runtime.script.inside.injected.line import AMONG_SURVIVORS, LAUNCHER, STATE_SOCKET
 from distroml.runtime.script.inside.restore.replay.collectives.journal import (
@@ -112,6 +113,7 @@ class Member:
             target=self._run_recoveries, name="in-place-member", daemon=True
         )
         self._watchdog = Watchdog()
+        collectives.pending_in_place = lambda: getattr(self.group.device_group, "pending", None)
 
     # --- for the script's threads ------------------------------------------------------------------------------
 

@@ -53,6 +53,37 @@ def test_a_pending_message_names_its_peer_by_its_global_rank():
     assert (summary["groups"], summary["peers"]) == ([], [3])
 
 
+def test_the_messages_of_a_batch_end_with_it():
+    message = entry(0, name="nccl:send 0->1", is_p2p=True, p2p_seq_id=4)
+    for is_over, peers in ((False, [1]), (True, [])):
+        batch = entry(0, name="nccl:coalesced", is_p2p=True, p2p_seq_id=4, retired=is_over)
+        assert collectives.summary([message, batch], MEMBERS, ())["peers"] == peers
+
+
+@pytest.mark.parametrize(("backend", "completed"), [("nccl", 2), ("gloo", 0)])
+def test_a_collective_on_a_gpu_has_ended_if_a_later_one_has(backend, completed):
+    entries = [entry(n, name=f"{backend}:all_reduce", retired=n == 2) for n in (1, 2)]
+    assert collectives.summary(entries, MEMBERS, ())["groups"][0]["completed"] == completed
+
+
+@pytest.mark.parametrize(
+    ("started_ns", "state", "has_started"),
+    [(5, "started", True), (5, "scheduled", False), (None, "scheduled", None)],
+)
+def test_only_start_events_show_that_a_gpu_has_not_arrived(started_ns, state, has_started):
+    outputs = {"output_dtypes": ["BFloat16"], "output_sizes": [[8, 3]], "timeout_ms": 5000}
+    entries = [
+        entry(1, retired=True, time_discovered_started_ns=started_ns),
+        entry(2, state=state, **outputs),
+    ]
+    summary = collectives.summary(entries, MEMBERS, ())
+    (group,) = summary["groups"]
+    assert (group["has_started"], group["pending_bytes"]) == (has_started, 48)
+    assert collectives.lags_behind([group]) is (not has_started)
+    assert summary["timeout_s"] == 5
+    assert collectives.summary(entries, MEMBERS, (), {"0": 9, "1": 99})["timeout_s"] == 9
+
+
 @pytest.mark.parametrize("chosen", [None, *collectives.SIZE_VARIABLES])
 def test_the_recorder_is_switched_on_unless_the_user_has_chosen(monkeypatch, chosen):
     put = {}
@@ -60,7 +91,20 @@ def test_the_recorder_is_switched_on_unless_the_user_has_chosen(monkeypatch, cho
     monkeypatch.setattr(collectives, "_put_variable", put.__setitem__)
     collectives.switch_on()
     monkeypatch.undo()
-    assert put == ({} if chosen else {"TORCH_FR_BUFFER_SIZE": "2000"})
+    assert put.get("TORCH_FR_BUFFER_SIZE") == (None if chosen else "2000")
+    assert put.get("TORCH_NCCL_ENABLE_TIMING") == "1"
+
+
+@pytest.mark.parametrize("chosen", [*collectives.TIMING_VARIABLES, "CUDA_DEVICE_MAX_CONNECTIONS"])
+def test_start_events_stay_off_if_the_user_has_chosen_or_they_would_undo_an_overlap(
+    monkeypatch, chosen
+):
+    put = {}
+    monkeypatch.setattr(os, "environ", {chosen: "1"})
+    monkeypatch.setattr(collectives, "_put_variable", put.__setitem__)
+    collectives.switch_on()
+    monkeypatch.undo()
+    assert put == {"TORCH_FR_BUFFER_SIZE": "2000"}
 
 
 @pytest.mark.integration
