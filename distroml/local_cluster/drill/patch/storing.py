@@ -31,9 +31,16 @@ def merged(
 
 
 def store(root: Path, old_text: str, text: str) -> str:
-    """Replace the file in ``root`` atomically, if it still has ``old_text``. Return why not, or an empty string."""
+    """Replace the file in ``root`` atomically, if it is readable and still has ``old_text``.
+
+    Return why not, or an empty string.
+    """
     if text_in(root) != old_text:
         return f"{file.NAME} has changed since the drill began."
+    try:
+        file.parse(old_text)
+    except file.Unreadable as error:
+        return f"{root / file.NAME} stays, since it cannot be read: {error}. Mend or delete it."
     try:
         write_durably((root / file.NAME).resolve(), text.encode(), mode=0o644, overwrite=True)
     except OSError as error:
