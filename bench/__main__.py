@@ -31,6 +31,7 @@ from bench.table import Report, environment, show, write_json
 
 BENCHMARKS = {
     "real": "a pretrained 135 M model: a kill, a lost host, a move, memory and goodput, beside torchrun, ft_launcher and torchft; a step, beside SFTTrainer and Trainer; a slow link, beside DDP and FSDP2",
+    "gpus": "hollow GPUs: the processes, setups and waiting after a failed link, a kill, a lost host and a hang, beside torchrun; what that would cost three users",
     "spine": "start, submit, steps per second and acknowledged writes, beside plain torchrun",
     "heartbeats": "1,000 workers on 125 agents that report to one leader: cost of a report, and the rate held",
     "barrier": "100 and 1,000 workers that meet in the control plane, beside bare asyncio",
@@ -154,6 +155,7 @@ def _module(name: str) -> ModuleType:
         "dashboard": "dashboard.parts",
         "data": "data.parts",
         "frameworks": "frameworks.parts",
+        "gpus": "gpus.parts",
         "health": "health.parts",
         "hosts": "hosts.parts",
         "http": "http_reads",

@@ -46,6 +46,10 @@ class Torchrun:
     def pid(self) -> int:
         return self._process.pid
 
+    @property
+    def has_ended(self) -> bool:
+        return self._process.returncode is not None
+
     async def event(self) -> Event:
         """Return the next event from any rank.
 
@@ -76,8 +80,12 @@ class Torchrun:
 
     def said(self) -> str:
         """Return the tail of the standard error of torchrun and its ranks."""
-        self._errors.seek(0)
-        return tail(self._errors.read().decode(errors="replace"))
+        return tail(self.errors())
+
+    def errors(self) -> str:
+        """Return all of that standard error."""
+        file = self._errors.fileno()  # its position is that of the writers too
+        return os.pread(file, os.fstat(file).st_size, 0).decode(errors="replace")
 
 
 async def time_to_first_step(spec: JobSpec, directory: Path) -> float:
@@ -169,7 +177,9 @@ async def launched(
     launcher: str = "torch.distributed.run",
     *,
     polls_fast: bool = True,
+    max_restarts: int | None = MAX_RESTARTS,
     folder: Path = ROOT,
+    python: str = sys.executable,
 ) -> AsyncIterator[Torchrun]:
     """Run ``torchrun OPTIONS -m SCRIPT...``, and kill it and its ranks when the context exits.
 
@@ -178,14 +188,17 @@ async def launched(
         environ: variables to add to the environment of this process.
         launcher: the module of torchrun or of a drop-in replacement.
         polls_fast: whether the launcher polls its ranks more often than by default, to recover sooner.
+        max_restarts: None leaves the launcher's default.
         folder: the working directory.
+        python: the interpreter of the launcher and its ranks.
     """
     polling = ("--monitor-interval", str(MONITOR_INTERVAL_S)) if polls_fast else ()
+    restarts = () if max_restarts is None else ("--max-restarts", str(max_restarts))
     with tempfile.TemporaryFile(dir=place) as errors:
         process = await asyncio.create_subprocess_exec(
-            sys.executable,
+            python,
             *("-m", launcher, *options),
-            *("--max-restarts", str(MAX_RESTARTS), *polling),
+            *(*restarts, *polling),
             *("-m", *script),
             stdin=asyncio.subprocess.DEVNULL,
             stdout=asyncio.subprocess.PIPE,

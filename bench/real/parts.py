@@ -10,7 +10,7 @@ from bench import torchft
 from bench.live_job import cluster_at
 from bench.parts import Bench, Part, Say, run_parts, with_rounds
 from bench.processes import Broken
-from bench.real import link, recoveries, trainers
+from bench.real import defaults, link, recoveries, trainers
 from bench.real.finetunes import Finetune
 from bench.real.scale import FULL, QUICK, Scale
 from bench.strategies.workload import in_turn
@@ -133,7 +133,9 @@ async def slow_link(bench: Bench[Scale]) -> list[Row]:
 
 OPTIONS = frozenset({"rounds"})
 PARTS: dict[str, Part[Scale]] = {
-    "defaults": recoveries.with_defaults,
+    "ddp-defaults": partial(defaults.random_kills, recoveries.DDP),
+    "fsdp2-defaults": partial(defaults.random_kills, recoveries.FSDP2),
+    "trainer-defaults": partial(defaults.random_kills, recoveries.TRAINER),
     "trainer": partial(recoveries.killed_rank, recoveries.TRAINER),
     "ddp": partial(recoveries.killed_rank, recoveries.DDP),
     "fsdp2": partial(recoveries.killed_rank, recoveries.FSDP2),

@@ -1,9 +1,8 @@
-"""The parts of ``bench real`` that time recoveries with the defaults and with warm standby processes, and what a rehearsal costs."""
+"""The parts of ``bench real`` that time recoveries with warm standby processes, and what a rehearsal costs."""
 
 from __future__ import annotations
 
 import asyncio
-import os
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from pathlib import Path
@@ -12,21 +11,20 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from bench import ft_launcher, torchrun
+from bench import ft_launcher
 from bench.launchers import restarted_by_torchrun, stamps_in, submitted
 from bench.live_job import until_warm
 from bench.parts import Bench
 from bench.processes import Broken
 from bench.real.finetunes import RANKS, model_folder, tokens_file
 from bench.real.scale import Scale
-from bench.real.timing import TIMEOUT_S, WARM_UP_STEPS, Run
+from bench.real.timing import TIMEOUT_S, Run
 from bench.real.warm_job import Fault, WarmJob
 from bench.table import Aim, Row, alone, compare, median
 from distroml.common.host.process_tree import read_proc
 from distroml.local_cluster import LocalCluster
 
 PROGRAMS = Path(__file__).with_name("programs")
-LAUNCHER = "distroml.launcher"
 CALM_STEPS = 3
 COMPILED_LAYERS = 2
 STEPS_PER_ROUND = 4
@@ -70,34 +68,6 @@ class Costs(NamedTuple):
     lost_s: list[float]
     step_s: float
     memory_gib: float
-
-
-async def with_defaults(bench: Bench[Scale]) -> list[Row]:
-    """Kill a rank of a marked loop under ``distroml-run`` with no setting changed. Repeated steps count as time lost."""
-    if changed := [name for name in os.environ if name.startswith("DISTROML_")]:
-        raise Broken(f"unset {', '.join(changed)} to measure the defaults")
-    runs = [await _default_run(bench, number) for number in range(bench.scale.rounds)]
-    lost_s, repeated, steps_s, memory_gib = zip(*runs, strict=True)
-    ours = Costs(list(lost_s), median(steps_s), max(memory_gib))
-    peer = await _restarts(DDP, bench, "torchrun", restarted_by_torchrun)
-    what = f"{DDP.name} with every default, killed after step {bench.scale.killed_after}"
-    steps = alone(f"{what}: repeated steps", repeated, unit="steps")
-    return [steps, *_rows(what, ours, "torchrun", peer, None)]
-
-
-async def _default_run(bench: Bench[Scale], number: int) -> tuple[float, int, float, float]:
-    """Return the time that one kill costs, the steps that are repeated, the time of a step and the peak memory."""
-    _model(DDP, bench)  # first, so that its memory does not count
-    run = Run(bench.directory / f"defaults-{number}")
-    script = [f"{__package__}.programs.{DDP.program}", *_arguments(DDP, bench, run), "--steps"]
-    options = ("--nproc-per-node", str(RANKS))
-    async with torchrun.launched(options, script, run.folder, {}, LAUNCHER, polls_fast=False):
-        step_s = await run.step_s(bench.scale.killed_after - WARM_UP_STEPS - 1)
-        memory_gib = run.peak_gib
-        lost_s = await run.kill_to_step_s(must_be_new=True) - step_s
-    repeated = run.repeated_steps()
-    bench.say(f"defaults: lost {lost_s:.2f} s and {repeated} steps; a step takes {step_s:.2f} s")
-    return lost_s, repeated, step_s, memory_gib
 
 
 async def killed_rank(workload: Workload, bench: Bench[Scale]) -> list[Row]:
@@ -208,7 +178,7 @@ async def _restarts(
     if result.exists():
         return msgspec.json.decode(result.read_bytes(), type=Costs)
     run, lost_s = Run(bench.directory / name.split()[0]), []
-    script = [f"{__package__}.programs.{workload.program}", *_arguments(workload, bench, run)]
+    script = [f"{__package__}.programs.{workload.program}", *arguments_of(workload, bench, run)]
     script += [f"--output={run.folder}/out"] if workload.is_trainer else []
     async with launcher(script, RANKS, run.folder, _environment(bench)):
         step_s, memory_gib = await run.step_s(CALM_STEPS), run.peak_gib
@@ -233,12 +203,12 @@ async def _job(
     learners, slots = (0, [RANKS]) if hosts == 1 else (hosts, [0, *[1] * hosts])
     variables = {"DISTROML_REHEARSE_AFTER": str(rehearse_after_s), "DISTROML_SNAPSHOT_EVERY": "1"}
     fields = {"env": _environment(bench) | variables, "in_place": workload.is_trainer}
-    _model(workload, bench)  # first, so that its memory does not count
+    model_of(workload, bench)  # first, so that its memory does not count
     nodes = LocalCluster(bench.directory / "nodes", nodes=1, learners=learners, slots=slots)
     async with nodes as cluster:
         await until_warm(cluster, *list(cluster.nodes)[-hosts:])
         run = Run(bench.directory / "ours")
-        arguments = _arguments(workload, bench, run) + (
+        arguments = arguments_of(workload, bench, run) + (
             [] if workload.is_trainer else ["--steps", f"--begins={run.begins}"]
         )
         script = PROGRAMS / f"{workload.program}.py"
@@ -255,17 +225,17 @@ async def _job(
             yield WarmJob(job, run)
 
 
-def _arguments(workload: Workload, bench: Bench[Scale], run: Run) -> list[str]:
+def arguments_of(workload: Workload, bench: Bench[Scale], run: Run) -> list[str]:
     data = [f"--data={tokens_file(bench.directory)}"] if workload.is_trainer else []
     return [
-        f"--model={_model(workload, bench)}",
+        f"--model={model_of(workload, bench)}",
         f"--stamps={run.stamps}",
         *data,
         *workload.options,
     ]
 
 
-def _model(workload: Workload, bench: Bench[Scale]) -> Path:
+def model_of(workload: Workload, bench: Bench[Scale]) -> Path:
     layers = COMPILED_LAYERS if workload.is_compiled else bench.scale.layers
     folder = bench.directory.parent / f"model-{layers}"
     return folder if folder.exists() else model_folder(layers, folder)

@@ -14,8 +14,10 @@ class Scale(Struct, frozen=True, kw_only=True):
     rounds: int
     kills: int
     """The number of faults from which warm standby processes recover."""
-    killed_after: int
-    """The step after which a loop with every default loses a rank."""
+    calm_s: float
+    """How long a run with every default is left alone after its launch."""
+    kill_within_s: float
+    """The span from which the wait before each of its kills is drawn."""
     layers: int
     """How many of the pretrained model's layers are trained."""
     steps: int
@@ -27,7 +29,8 @@ class Scale(Struct, frozen=True, kw_only=True):
 FULL = Scale(
     rounds=3,
     kills=5,
-    killed_after=18,
+    calm_s=120,
+    kill_within_s=20,
     layers=ALL_LAYERS,
     steps=7,
     kill_every_s=120,
@@ -37,7 +40,8 @@ FULL = Scale(
 QUICK = Scale(
     rounds=1,
     kills=1,
-    killed_after=6,
+    calm_s=10,
+    kill_within_s=3,
     layers=4,
     steps=3,
     kill_every_s=30,

@@ -50,14 +50,19 @@ class Run:
         """Whether one process has been rank 0 throughout."""
         return len({stamp.pid for stamp in stamps_in(self.stamps) if stamp.rank == 0}) == 1
 
-    def repeated_steps(self) -> int:
-        """Return how many steps the rank that gets killed has completed more than once."""
-        steps = [stamp.step for stamp in stamps_in(self.stamps) if stamp.rank == VICTIM_RANK]
-        return len(steps) - len(set(steps))
-
     def pause_file(self, pid: int) -> Path:
         """Return the file during whose existence a process of ``programs`` waits at the end of its step."""
         return Path(f"{self.stamps}-pause-{pid}")
+
+    def ask_for_weights(self, step: int) -> None:
+        """Make each rank of ``programs`` write a digest of its weights when it has completed this step."""
+        Path(f"{self.stamps}-weights-{step}").touch()
+
+    async def weights(self, step: int, ranks: int) -> list[str]:
+        """Wait for the digests that ``ask_for_weights`` has asked for, and return them in the order of the ranks."""
+        files = [Path(f"{self.stamps}-weights-{step}-{rank}") for rank in range(ranks)]
+        await self.until(lambda _: all(file.exists() and file.stat().st_size for file in files))
+        return [file.read_text() for file in files]
 
     async def step_s(self, steps: int) -> float:
         """Return the median time of the next steps."""

@@ -9,7 +9,6 @@ import pytest
 
 from bench import launchers
 from bench.real import parts, timing
-from bench.real.scale import QUICK
 from bench.real.timing import VICTIM_RANK, Run
 from bench.real.warm_job import time_beyond_steps_s
 
@@ -45,7 +44,6 @@ async def measured(run, measuring, *, killed_after, then):
 async def test_a_repeated_step_ends_only_a_cold_start(run, must_be_new, minutes):
     measuring = run.kill_to_step_s(must_be_new=must_be_new)
     assert round(await measured(run, measuring, killed_after=2, then=(2, 3)) / MINUTE_S) == minutes
-    assert run.repeated_steps() == 1
 
 
 async def test_goodput_counts_new_steps_from_a_kill_halfway_between_two_saves(run):
@@ -89,12 +87,12 @@ async def test_a_killed_rank_of_a_loop_is_replaced_by_its_warm_process(tmp_path)
 @pytest.mark.slow
 @pytest.mark.frameworks
 @pytest.mark.timeout(1800)
-async def test_a_loop_with_every_default_resumes_from_a_snapshot(tmp_path, monkeypatch):
+@pytest.mark.parametrize("part", ["ddp-defaults", "fsdp2-defaults", "trainer-defaults"])
+async def test_random_kills_with_every_default_leave_the_peers_weights(tmp_path, monkeypatch, part):
     for name in [name for name in os.environ if name.startswith("DISTROML_")]:
         monkeypatch.delenv(name)
-    rows, failures = await parts.run(True, tmp_path, print, only=("defaults",))
-    assert (len(rows), failures) == (3, [])
-    assert rows[0].ours < QUICK.killed_after
+    rows, failures = await parts.run(True, tmp_path, print, only=(part,))
+    assert (len(rows), failures) == (6, [])
 
 
 @pytest.mark.slow

@@ -1,12 +1,13 @@
 """Fine-tunes SmolLM2-135M with FSDP2 or DDP, protected by ``distroml.steps``, by ``async_save``, or not at all.
 
 The file is submitted on its own, so it imports nothing from ``bench``. Each rank records the start of a step in
-``--begins`` and its end in ``--stamps``. It then waits while the benchmark asks it to.
+``--begins`` and its end in ``--stamps``. It then waits, or writes a digest of its weights, if the benchmark asks it to.
 """
 
 from __future__ import annotations
 
 import argparse
+import hashlib
 import os
 import time
 from collections.abc import Iterable
@@ -19,6 +20,7 @@ import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
 from transformers import AutoModelForCausalLM
 
@@ -53,12 +55,16 @@ def main() -> None:
     for step in numbers:
         if args.begins:
             _note(args.begins, step + 1)
+        seed = step * dist.get_world_size() + dist.get_rank()
         tokens = torch.randint(
-            40_000, (1, args.tokens), generator=torch.Generator().manual_seed(step)
+            40_000, (1, args.tokens), generator=torch.Generator().manual_seed(seed)
         )
         model(tokens, labels=tokens).loss.backward()
         optimizer.step()
         optimizer.zero_grad()
+        _note(args.stamps, step + 1)
+        if os.path.exists(f"{args.stamps}-weights-{step + 1}"):
+            Path(f"{args.stamps}-weights-{step + 1}-{dist.get_rank()}").write_text(_digest(model))
         if args.saves and (step + 1) % args.save_every == 0:
             if saving:
                 saving.result()
@@ -66,7 +72,6 @@ def main() -> None:
             saving = dcp.async_save(
                 _state(model, optimizer), checkpoint_id=folder, process_group=group
             )
-        _note(args.stamps, step + 1)
         while os.path.exists(f"{args.stamps}-pause-{os.getpid()}"):
             time.sleep(0.02)
 
@@ -97,6 +102,14 @@ def _resume(saves: Path, model: Any, optimizer: Any) -> int:
             model, optimizer, model_state_dict=state["model"], optim_state_dict=state["optimizer"]
         )
     return step
+
+
+def _digest(model: Any) -> str:
+    digest = hashlib.sha256()
+    for weight in model.parameters():
+        local = weight.to_local() if isinstance(weight, DTensor) else weight
+        digest.update(local.detach().numpy())
+    return digest.hexdigest()
 
 
 def _note(path: Path, step: int) -> None:

@@ -1,0 +1,1 @@
+"""The scripts that ``bench gpus`` runs on hollow GPUs. They train until they are killed."""
