@@ -63,8 +63,7 @@ def test_a_script_that_falls_back_keeps_torchruns_settings_and_its_timeout(start
         dist.all_to_all_single(values, values.clone(), group=group)
     time.sleep(600)
     """
-    short_dump = {"TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "100"}
-    run = start(f"--max-restarts 0 {LINE}", script, env=short_dump)
+    run = start(f"--max-restarts 0 {LINE}", script)
     run.launchers[0].exits(1)
     assert run.out.count("the ring has ended") == 2
     assert "Watchdog caught collective operation timeout" in run.err

@@ -31,14 +31,12 @@ SCRIPT = f"""
             torch.save((step + 1, model.state_dict()), save)
     dist.destroy_process_group()
 """
-# After an error torch's watchdog sleeps four times this long, a minute by default, before it ends the process.
-SHORT_DUMP = {"TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "100"}
 
 
 @matrix
 @pytest.mark.integration("two-hosts-ecc-error", "one-host-dead-link")
 def test_a_plain_script(start, hosts, fault):
-    run = start("script.py", SCRIPT, hosts, fault, env=SHORT_DUMP)
+    run = start("script.py", SCRIPT, hosts, fault)
     run.disturb()
     run.ends()
     first, *later = run.steps(0)

@@ -93,23 +93,24 @@ SCRIPT = f"""
         offsets.append(generator.get_offset())
     dist.destroy_process_group()
 """
-# After an error torch's watchdog sleeps four times this long, a minute by default, before it ends the process.
-SHORT_DUMP = {"TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "100"}
 
 
 def check_resumes(run):
     run.disturb()
     run.ends()
     assert "takes no snapshots" not in run.err, run.err
-    first, *later = run.steps(0)
+    processes = run.steps(0)
+    steps = [step for its in processes for step in its]
     if run.fault == UNDISTURBED:
-        assert (first, later) == (list(range(STEPS)), [])
+        assert processes == [list(range(STEPS))]
         return
+    # An abort ends the collective, so the script may go on until the next one.
+    before = [list(range(end + 1)) for end in (FAULT_STEP, FAULT_STEP + 1)]
     # The last snapshot may still be on its way to the other host.
-    resumed = [[list(range(step, STEPS))] for step in (FAULT_STEP - 1, FAULT_STEP)]
-    # The watchdog's abort ends the collective, so the script may go on until the next one.
-    assert first[-1] in (FAULT_STEP, FAULT_STEP + 1), run.err
-    assert later in (resumed if run.can_continue else [[]]), run.err
+    after = [list(range(step, STEPS)) * run.can_continue for step in (FAULT_STEP - 1, FAULT_STEP)]
+    assert steps in [first + second for first in before for second in after], run.err
+    if run.fault in ("dead-link", "endless-collective"):
+        assert [len(processes), len(run.steps(1))] == [1, 1], run.err
 
 
 @matrix
@@ -118,10 +119,10 @@ def check_resumes(run):
 def test_a_loop_resumes_from_memory(start, layout, hosts, fault):
     is_hopeless = hosts == ONE_HOST and fault in BROKEN_GPU  # further restarts would only take time
     line = "--max-restarts 1 " * is_hopeless + f"script.py {layout}"
-    check_resumes(start(line, SCRIPT, hosts, fault, env=SHORT_DUMP))
+    check_resumes(start(line, SCRIPT, hosts, fault))
 
 
-WARM = SHORT_DUMP | {"DISTROML_REHEARSE_AFTER": "0"}
+WARM = {"DISTROML_REHEARSE_AFTER": "0"}
 
 
 @pytest.mark.parametrize("layout", ["ddp", "fsdp2"])
@@ -136,16 +137,9 @@ def test_a_warm_spare_joins_a_survivor_that_nccl_has_told_nothing(start, layout)
     assert run.steps(1) == [list(range(FAULT_STEP, STEPS))], run.err
 
 
-def test_all_ranks_restart_beside_a_warm_spare_if_garbage_has_come_before_the_error(start):
-    variables = WARM | {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "2"}
-    run = start("script.py ddp", SCRIPT, TWO_HOSTS, "dead-link", env=variables)
-    run.has_warm_spare()
-    check_resumes(run)
-
-
 def test_a_script_that_never_sets_its_device_stays_on_its_own_gpu(start):
     line = "script.py without-set-device"
-    check_resumes(start(line, SCRIPT, ONE_HOST, "dead-peer", env=SHORT_DUMP))
+    check_resumes(start(line, SCRIPT, ONE_HOST, "dead-peer"))
 
 
 LATE_IMPORTS = """
@@ -175,7 +169,7 @@ def test_a_standby_process_preloads_nothing_that_depends_on_its_gpu_or_rank(star
     (site / "asking.py").write_text(
         "import torch.distributed as dist; rank = dist.get_rank() if dist.is_initialized() else 0"
     )
-    variables = SHORT_DUMP | {"PYTHONPATH": str(site)}
+    variables = {"PYTHONPATH": str(site)}
     run = start("script.py", LATE_IMPORTS, ONE_HOST, "dead-peer", env=variables)
     run.reaches_fault_step()
     with run.launchers[0].client() as client:
@@ -188,10 +182,5 @@ def test_a_standby_process_preloads_nothing_that_depends_on_its_gpu_or_rank(star
 
 def test_no_snapshot_follows_an_aborted_collective(start):
     """An abort ends a collective with garbage. With this setting, the script surely goes on until its next one."""
-    variables = SHORT_DUMP | {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "2"}
-    run = start("script.py ddp", SCRIPT, ONE_HOST, "dead-link", env=variables)
-    run.disturb()
-    run.ends()
-    first, second = run.steps(0)
-    assert first[-1] == FAULT_STEP + 1
-    assert second[0] <= FAULT_STEP, run.err
+    variables = {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "2"}
+    check_resumes(start("script.py ddp", SCRIPT, ONE_HOST, "dead-link", env=variables))

@@ -22,6 +22,8 @@ Made with ``Options``, as ``ProcessGroupNCCL`` is, it also connects as NCCL does
 
 from __future__ import annotations
 
+import _socket
+import _thread
 import ctypes
 import functools
 import os
@@ -30,8 +32,9 @@ import socket
 import struct
 import sys
 import threading
+import weakref
 from collections.abc import Callable
-from concurrent.futures import Future, wait
+from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -99,7 +102,7 @@ class Communicator(c10d.ProcessGroup):
         self._store, self._rank, self._ranks = store, rank, range(size)
         self._device = torch.device(standin_gpu.NAME, standin_gpu.current_device())
         self._aborted = threading.Event()
-        self._last_sent: dict[int, Future[None]] = {}
+        self._outboxes: dict[int, SimpleQueue] = {}
         self._links: dict[int, socket.socket] = {}
         self._error, self._garbles = ErrorType.SUCCESS, False
         self._connecting = threading.Lock()
@@ -166,8 +169,11 @@ class Communicator(c10d.ProcessGroup):
                 elif rank > self._rank:
                     link = listener.accept()[0]
                     self._links[_number_from(link)] = link
-        for link in self._links.values():
+        for rank, link in self._links.items():
             link.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            outbox = self._outboxes[rank] = SimpleQueue()
+            _thread.start_new_thread(_proxy, (link, outbox))
+            weakref.finalize(self, outbox.put, None).atexit = False
 
     def getBackendName(self) -> str:  # noqa: N802 - torch's name
         return standin_gpu.BACKEND
@@ -316,20 +322,7 @@ class Communicator(c10d.ProcessGroup):
             _bytes_of(output)[:] = b"\xff" * output.nbytes
 
     def _send(self, rank: int, messages: list[bytes]) -> Future[None]:
-        """Send after the earlier messages to ``rank``, in a thread. An executor would refuse in an exit handler."""
-        earlier = [self._last_sent[rank]] if rank in self._last_sent else []
-        sent = self._last_sent[rank] = Future()
-
-        def send() -> None:
-            wait(earlier)
-            try:
-                for message in messages:
-                    self._links[rank].sendall(_NUMBER.pack(len(message)) + message)
-                sent.set_result(None)
-            except OSError as error:
-                sent.set_exception(error)
-
-        threading.Thread(target=send, name="standinccl-send", daemon=True).start()
+        self._outboxes[rank].put((messages, sent := Future()))
         return sent
 
     def _receive(self, output: Tensor, rank: int, own: list[bytes]) -> None:
@@ -340,6 +333,17 @@ class Communicator(c10d.ProcessGroup):
         else:
             os.write(2, b"standinccl: %d bytes came for a receive of %d\n" % (size, output.nbytes))
             raise ConnectionError
+
+
+def _proxy(link: socket.socket, outbox: SimpleQueue) -> None:
+    """Send an outbox's messages in order. Like NCCL's proxy, this thread is unknown to ``threading`` and passes no hook."""
+    for messages, sent in iter(outbox.get, None):
+        try:
+            for message in messages:
+                _socket.socket.sendall(link, _NUMBER.pack(len(message)) + message)
+            sent.set_result(None)
+        except OSError as error:
+            sent.set_exception(error)
 
 
 def _happens(fault: str) -> bool:

@@ -92,12 +92,16 @@ def link(end: End) -> Verdict | None:
     evidence.append(
         "Both ends of a broken link report it, so the first to do so need not be at fault."
     )
+    if len({*end.setting.nodes.values()}) > 1:
+        advice = CAUSES[CauseCode.NETWORK].advice
+    elif end.cause.rank is None and "NCCL error" in text:
+        advice = "Look for Xid and NVLink errors in the host's kernel log. NCCL_DEBUG=WARN shows what NCCL has seen."
+    else:
+        advice = "Check that all ranks reach the same collectives in time, and that none leaves its process group early."
     return end.setting.verdict(
         VerdictKind.NETWORK,
         (),
         f"{who} {what}; the evidence does not decide which rank, host or link is at fault",
         evidence,
-        CAUSES[CauseCode.NETWORK].advice
-        if len({*end.setting.nodes.values()}) > 1
-        else "Check that all ranks reach the same collectives in time, and that none leaves its process group early.",
-    )  # fmt: skip
+        advice,
+    )

@@ -47,6 +47,14 @@ class NewGroup:
         """The options that the script has given for the backend, or None."""
         return self.named.get(_OPTIONS)
 
+    @property
+    def timeout(self) -> timedelta:
+        timeout: timedelta = self.named["timeout"]
+        return timeout
+
+    def with_timeout(self, timeout: timedelta) -> NewGroup:
+        return dataclasses.replace(self, named=self.named | {"timeout": timeout})
+
     def with_options(self, options: Any) -> NewGroup:
         return dataclasses.replace(self, named=self.named | {_OPTIONS: options})
 
@@ -78,7 +86,7 @@ class NewGroup:
             else:
                 plain, store = None, c10d.PrefixStore(f"{self.name}/", self.store)
         group = make_wrapper(plain, store)
-        group.note_timeout(self.named["timeout"])
+        group.note_timeout(self.timeout)
         if self.named.get("device_id") is not None:
             group.bound_device_id = self.named["device_id"]
         self.register(group, store)

@@ -252,7 +252,8 @@ class Link:
         for group, new in list(self._made.items()):
             tables.unregister(group)  # torch would refuse the name
             with self._connecting(new):
-                plain, own_store = _abortable(new).plain(store, timeout=group.timeout, pg_tag=None)
+                again = _abortable(new.with_timeout(group.timeout))
+                plain, own_store = again.plain(store, pg_tag=None)
             tables.unregister(plain)
             new.register(group, own_store)
             plain_groups.add(plain)
@@ -263,7 +264,9 @@ class Link:
 
 
 def _abortable(new: NewGroup) -> NewGroup:
-    return new.with_options(nccl.nonblocking(new.options)) if nccl.is_of_torch(new.backend) else new
+    if not nccl.is_of_torch(new.backend):
+        return new
+    return new.with_options(nccl.nonblocking(new.options, new.timeout))
 
 
 def _is_captured(call: Call) -> bool:

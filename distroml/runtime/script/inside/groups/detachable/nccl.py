@@ -11,6 +11,7 @@ import os
 from collections import ChainMap
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, nullcontext
+from datetime import timedelta
 from typing import Any, Final
 
 import torch
@@ -20,6 +21,7 @@ from distroml.model.layout.obstacles import NotWarm, Obstacle
 from distroml.runtime.accelerators.interfaces import nccl_file_variables
 from distroml.runtime.accelerators.vendors import temporarily, vendor_of
 from distroml.runtime.script.inside.injected.evidence import nccl_watchdog
+from distroml.runtime.training import torch_compat
 
 _OF_TORCH: Final = ("nccl", "nccl2", "nccl-legacy")
 _ON_HOST: Final = ("gloo", "fake")
@@ -88,13 +90,14 @@ def is_of_torch(backend: str) -> bool:
     return bool({*gpu_backends(backend).values()} & {*_OF_TORCH}) and c10d.is_nccl_available()
 
 
-def nonblocking(options: Any) -> Any:
+def nonblocking(options: Any, timeout: timedelta) -> Any:
     """Return the script's options for a group, such that its communicator is a nonblocking one."""
-    kind = c10d.ProcessGroupNCCL.Options
-    if options is not None and not isinstance(options, kind):  # torch rejects them
+    if options is None:  # torch warns of options with another timeout than the group's
+        options = torch_compat.backend_options(c10d.ProcessGroupNCCL, timeout.total_seconds())
+    elif not isinstance(options, c10d.ProcessGroupNCCL.Options):  # torch rejects them
         return options
     # A copy, since torch notes in it the communicator that it splits, which a later generation has aborted.
-    options = kind() if options is None else copy.copy(options)
+    options = copy.copy(options)
     options.config.blocking = 0
     if _PATIENCE not in os.environ:
         # A blocking communicator waits for a late rank without a limit. Torch reads this natively, and once.

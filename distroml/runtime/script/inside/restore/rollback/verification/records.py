@@ -59,6 +59,7 @@ class Records:
         self._directory, self._rank, self._network = directory, rank_info.rank, network
         self._written: dict[int, set[Attempt]] = {}
         self._oldest: Attempt | None = None
+        self.is_closed = False
         self._writing = threading.Lock()
         self._unsent: queue.Queue[bytes] | None = None
         for rank, buddy in enumerate(rank_info.buddies):
@@ -97,6 +98,8 @@ class Records:
 
     def add(self, snapshot: Attempt, entries: Record) -> None:
         """Add to the record of a snapshot. Any thread may call it."""
+        if self.is_closed:
+            return
         addition = _Addition(snapshot, self._oldest or snapshot, encoded(entries))
         self._write(self._rank, addition)
         if self._unsent is not None:

@@ -200,7 +200,23 @@ class Verifier:
     def recover(self, snapshot: Attempt | None, *, is_kept: bool = False) -> None:
         """Fetch the lost process's digests for the snapshot to resume from. All ranks call it."""
         record = self._records.recover(snapshot, self._peers)
+        if snapshot is not None and accelerator_in_use():
+            record = self._without_garbage(record)
         self._comparison = snapshot and _Comparison(snapshot.step, record, is_kept)
+
+    def _without_garbage(self, record: Record | None) -> Record | None:
+        """Leave out the weights unless all ranks have recorded theirs.
+
+        An aborted collective gives its partners garbage without an error. Only the rank that aborts knows, and records nothing.
+        """
+        is_complete = record is None or any(subject.kind == "weights" for subject in record)
+        if self._peers.agree(is_complete, all) or record is None:
+            return record
+        return {subject: found for subject, found in record.items() if subject.kind != "weights"}
+
+    def stop_recording(self) -> None:
+        """Record nothing more, since collectives are about to be aborted. Any thread may call this."""
+        self._records.is_closed = True
 
     def begin_steps(self, *, is_resumed: bool) -> None:
         """Note that the script is about to make its next step, from the recovered snapshot or without it."""

@@ -300,6 +300,7 @@ class WarmLoop:
             if obstacle := self._why_not_discarding():
                 rehearsal.refuse(obstacle)
             self.training.disconnect()
+            self.training.verifier.stop_recording()
             log.rank().sandbox.enter(may_use_device=True, is_training=True)
             link.detach()
 
