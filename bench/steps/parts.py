@@ -19,8 +19,8 @@ from bench.live_job import cluster_at
 from bench.parts import Bench, Part, Say, run_parts, with_rounds
 from bench.processes import Broken
 from bench.real.timing import VICTIM_RANK, Run
-from bench.steps import state
-from bench.table import Aim, Row, alone, compare
+from bench.steps import snapshots, state
+from bench.table import Aim, Row, alone, compare, median
 from distroml.local_cluster import LocalCluster
 
 SCRIPT = Path(__file__).parent.parent / "real/programs/loop.py"
@@ -29,6 +29,8 @@ WARM_UP_STEPS = 4
 """The untimed initial steps. The job chooses its memory snapshot interval at the third snapshot."""
 SHARE_AIM, STEP_AIM = Aim("ours", "<=", 0.03), Aim("ratio", ">=", 0.971)
 STATE_AIM = Aim("ratio", ">=", 0.667)
+HOLD_UP_AIM = Aim("ours", "<=", 3.0)
+FIRST_STEPS = 18
 OURS, TORCHRUN = "distroml.launcher", "torch.distributed.run"
 BATCHES = 100
 """The length of an epoch of ``epochs_script``."""
@@ -44,11 +46,13 @@ class Scale(Struct, frozen=True, kw_only=True):
     """The number of steps over which the overhead at the automatic interval is measured."""
     epochs: int
     """The number of timed epochs of ``epochs_script``."""
+    layers: int
+    """The number of layers in ``snapshot_script``, whose model has 135 M parameters with 30."""
 
 
 FULL, QUICK = (
-    Scale(rounds=3, save_every=10, steps=40, epochs=4),
-    Scale(rounds=1, save_every=4, steps=10, epochs=2),
+    Scale(rounds=3, save_every=10, steps=40, epochs=4, layers=30),
+    Scale(rounds=1, save_every=4, steps=10, epochs=2, layers=2),
 )
 
 
@@ -173,6 +177,57 @@ async def kept_state(bench: Bench[Scale]) -> list[Row]:
     ]
 
 
+async def hold_up(bench: Bench[Scale]) -> list[Row]:
+    """Compare how long a routine snapshot holds the script up with a plain copy of the rank's share."""
+    rows, count = [], WARM_UP_STEPS + bench.scale.save_every // 2
+    for name, arguments in (("FSDP2", ()), ("DDP", ("--ddp",))):
+        steps = []
+        for number in range(bench.scale.rounds):
+            place = bench.directory / f"hold-up-{name}-{number}"
+            found = await _timings(bench, OURS, place, ("--copies", *arguments), count, every="1")
+            steps += found[WARM_UP_STEPS:]
+        _, held_s, held_cpu_s, copy_s, copy_cpu_s = map(median, zip(*steps, strict=True))
+        what = f"a routine snapshot with {name}, in plain copies of the rank's share"
+        note = f"{held_s:.2f} s against {copy_s:.2f} s; in CPU time {held_cpu_s / copy_cpu_s:.2f} copies"
+        ratios = [step.boundary_s / step.copy_s for step in steps]
+        rows.append(alone(what, ratios, unit="1", aim=HOLD_UP_AIM, note=note))
+    return rows
+
+
+async def first_steps(bench: Bench[Scale]) -> list[Row]:
+    """Compare the first steps with DDP, during which the snapshots get their memory, with torchrun's."""
+    totals_s: dict[str, list[float]] = {OURS: [], TORCHRUN: []}
+    held_s = []
+    for number in range(bench.scale.rounds):
+        for launcher in (OURS, TORCHRUN) if number % 2 else (TORCHRUN, OURS):
+            place = bench.directory / f"first-steps-{launcher}-{number}"
+            steps = await _timings(bench, launcher, place, ("--ddp",), FIRST_STEPS + 1)
+            totals_s[launcher].append(steps[-1].began_s - steps[0].began_s)
+            if launcher == OURS:
+                held_s.append(sum(step.boundary_s for step in steps[1:]))
+                bench.say(f"between steps: {[round(step.boundary_s, 2) for step in steps[1:]]}")
+    what, own, peer = f"the first {FIRST_STEPS} steps", totals_s[OURS], totals_s[TORCHRUN]
+    return [
+        compare(what, "s", "lower", ours=own, peer_name="torchrun", peer=peer),
+        alone("the part of that for which snapshots hold the script up", held_s),
+    ]
+
+
+async def _timings(
+    bench: Bench[Scale],
+    launcher: str,
+    place: Path,
+    arguments: tuple[str, ...],
+    steps: int,
+    every: str = "",
+) -> list[snapshots.Timing]:
+    """Run ``snapshot_script``, without standby processes because their imports would take the ranks' cores."""
+    options = ["--standalone", "--nproc-per-node", str(RANKS)]
+    options += ["--no-standby"] * (launcher == OURS)
+    arguments += (f"--layers={bench.scale.layers}",)
+    return await snapshots.timings(place, options, arguments, steps, launcher, every)
+
+
 async def _pace(launcher: str, place: Path, epochs: int) -> Pace:
     """Time whole epochs of ``epochs_script``, after the first."""
     launch, first, last = Launch(place), BATCHES, (1 + epochs) * BATCHES
@@ -212,6 +267,8 @@ PARTS: dict[str, Part[Scale]] = {
     "interval": interval,
     "epochs": epochs,
     "state": kept_state,
+    "hold-up": hold_up,
+    "first-steps": first_steps,
 }
 
 
