@@ -3,6 +3,7 @@
 A preloaded library (``library/``) takes the place of the CUDA runtime, the driver, cuBLAS, cuDNN and NCCL. All of torch
 above them is real, including ``ProcessGroupNCCL`` with its watchdog and monitor, and so is every branch that DistroML takes
 for CUDA. Copies copy, streams and events keep their order, and collectives move bytes and wait for their peers.
+A stream that has 1,024 launches blocks the thread that adds another.
 
 Kernels compute nothing, so a tensor is zero unless something was copied into it. Values are judged on the stand-in
 (``tests/standin``). There is no Triton, no benchmark mode of cuDNN, and no capture of CUDA graphs.
@@ -29,7 +30,8 @@ class Call(msgspec.Struct):
     """A line of the library's log.
 
     Its name is ``context``, ``pin``, ``copy``, ``synchronize`` (the host waits), ``wait`` (a stream waits), ``connect``,
-    ``abort``, ``send``, ``recv``, or that of a collective, such as ``all_reduce``.
+    ``abort``, ``send``, ``recv``, or that of a collective, such as ``all_reduce``. A thread that waits because its stream has
+    1,024 launches logs ``full``. A copy to the host logs ``behind``, with the bytes that other streams have put before it.
     """
 
     name: str
@@ -48,6 +50,7 @@ class Call(msgspec.Struct):
     """The number of ranks in the communicator."""
     peer: int = -1
     blocking: bool = False
+    is_main_thread: bool = False
     nvls: str = ""
     """``NCCL_NVLS_ENABLE`` as NCCL has read it, at the process's first communicator."""
 
@@ -118,6 +121,11 @@ class Host(standin.Smi):
     def kill_in_collective(self, index: int) -> None:
         """Kill the process that uses a GPU within its next collective. Only peers on other hosts get an error."""
         self._mark(index, "death")
+
+    @property
+    def downloads_are_held(self) -> Path:
+        """The file during whose existence copies of 16 KiB or more do not reach the host, as if they took long."""
+        return self.directory / "downloads-are-held"
 
     def _count(self, fault: str) -> None:
         with (self.directory / fault).open("a") as file:

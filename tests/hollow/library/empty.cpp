@@ -1,13 +1,8 @@
 // Calls whose arguments do not matter. This file includes no header, whose declarations would conflict with these.
 extern "C" {
 
-int hollow_launch();
-
-#define LAUNCHES(name) int name() { return hollow_launch(); }
-LAUNCHES(cudaLaunchKernel) LAUNCHES(cudaLaunchKernelExC) LAUNCHES(__cudaLaunchKernel) LAUNCHES(cuLaunchKernel)
-
 #define SUCCEEDS(name) int name() { return 0; }
-SUCCEEDS(__cudaGetKernel) SUCCEEDS(__cudaPushCallConfiguration) SUCCEEDS(__cudaPopCallConfiguration)
+SUCCEEDS(__cudaGetKernel)
 SUCCEEDS(cudaFuncSetAttribute) SUCCEEDS(cudaDeviceEnablePeerAccess) SUCCEEDS(cudaStreamDestroy)
 SUCCEEDS(cudaThreadExchangeStreamCaptureMode)
 SUCCEEDS(cuInit) SUCCEEDS(cuCtxSetCurrent) SUCCEEDS(cuDevicePrimaryCtxRetain) SUCCEEDS(cuModuleLoadData) SUCCEEDS(cuModuleGetFunction)

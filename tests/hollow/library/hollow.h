@@ -59,10 +59,14 @@ using Work = std::function<bool()>;
 struct Stream {
   int device, id;  // a device's default stream has the id 0
   std::deque<std::pair<long, Work>> queue;
+  size_t download_bytes = 0;  // the size of the copies to the host in the queue
 };
 
 Stream& stream_of(cudaStream_t handle);
+// As in CUDA, it blocks while the stream is full. It releases the lock meanwhile.
 void enqueue(Stream& stream, Work work);
+// The same for a copy from the device to the host. All those of a GPU share one engine.
+void enqueue_download(Stream& stream, size_t size, Work work);
 cudaError_t finish(Lock& lock, Stream& stream);
 // Runs `release` once all work that is queued now has finished.
 void after_queued_work(std::function<void()> release);

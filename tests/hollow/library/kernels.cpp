@@ -9,7 +9,7 @@ using namespace hollow;
 namespace {
 
 constexpr long MAX_MULTIPLICATIONS = 1 << 24;
-thread_local cudaStream_t stream_of_cublas;
+thread_local cudaStream_t stream_of_cublas, stream_of_next_kernel;
 
 template <typename Number>
 struct Matrix {
@@ -37,17 +37,36 @@ cublasStatus_t multiply(int rows, int columns, int terms, float alpha, Matrix<co
   return CUBLAS_STATUS_SUCCESS;
 }
 
+// A kernel does nothing, but takes a place in its stream.
+cudaError_t launch(cudaStream_t on) {
+  Lock lock;
+  Stream& stream = stream_of(on);
+  if (cudaError_t error = use(stream.device)) return error;
+  enqueue(stream, [] { return true; });
+  return cudaSuccess;
+}
+
 int unsupported() { return cudaErrorNotSupported; }
 
 }  // namespace
 
 extern "C" {
 
-// All ways to launch a kernel lead here (empty.cpp).
-cudaError_t hollow_launch() {
-  Lock lock;
-  return use(current_device());
+// The code that nvcc makes of `kernel<<<...>>>` passes the stream through these two.
+unsigned __cudaPushCallConfiguration(dim3, dim3, size_t, cudaStream_t on) {
+  stream_of_next_kernel = on;
+  return 0;
 }
+
+cudaError_t __cudaPopCallConfiguration(dim3*, dim3*, size_t*, cudaStream_t* on) {
+  *on = stream_of_next_kernel;
+  return cudaSuccess;
+}
+
+cudaError_t cudaLaunchKernel(const void*, dim3, dim3, void**, size_t, cudaStream_t on) { return launch(on); }
+cudaError_t __cudaLaunchKernel(cudaKernel_t, dim3, dim3, void**, size_t, cudaStream_t on) { return launch(on); }
+cudaError_t cudaLaunchKernelExC(const cudaLaunchConfig_t* config, const void*, void**) { return launch(config->stream); }
+int cuLaunchKernel(void*, unsigned, unsigned, unsigned, unsigned, unsigned, unsigned, unsigned, cudaStream_t on, void**, void**) { return launch(on); }
 
 cudaError_t cudaFuncGetAttributes(cudaFuncAttributes* out, const void*) {
   *out = {};
@@ -71,7 +90,8 @@ cudaError_t cudaGetDriverEntryPointByVersion(const char* name, void** function, 
 
 cublasStatus_t cublasCreate_v2(cublasHandle_t* handle) {
   *handle = reinterpret_cast<cublasHandle_t>(new char);
-  return hollow_launch() ? CUBLAS_STATUS_NOT_INITIALIZED : CUBLAS_STATUS_SUCCESS;
+  Lock lock;
+  return use(current_device()) ? CUBLAS_STATUS_NOT_INITIALIZED : CUBLAS_STATUS_SUCCESS;
 }
 
 cublasStatus_t cublasSetStream_v2(cublasHandle_t, cudaStream_t stream) {

@@ -34,6 +34,13 @@ const char* kind_of(const void* address) {
   return type == cudaMemoryTypeDevice ? "device" : type == cudaMemoryTypeHost ? "pinned" : "pageable";
 }
 
+// CUDA refuses a copy that begins in a registered range and ends beyond it, even if that is in the next one.
+bool leaves_range(const void* address, size_t size) {
+  auto byte = static_cast<const char*>(address);
+  Block block = block_of(byte);
+  return block.size && !block.allocation && byte + size > std::prev(blocks().upper_bound(byte))->first + block.size;
+}
+
 cudaError_t allocate(void** memory, size_t size, cudaMemoryType type) {
   if (cudaError_t error = use(current_device())) return error;
   void* allocation = calloc(size + ALIGNMENT, 1);
@@ -100,8 +107,11 @@ cudaError_t cudaMemcpyAsync(void* target, const void* source, size_t size, cudaM
   Lock lock;
   Stream& stream = stream_of(on);
   if (cudaError_t error = use(stream.device)) return error;
+  if (leaves_range(source, size) || leaves_range(target, size)) return cudaErrorInvalidValue;
   log("copy", stream.device, R"("stream":%d,"bytes":%zu,"source":"%s","target":"%s")", stream.id, size, kind_of(source), kind_of(target));
-  if (block_of(source).size || stream.queue.empty())
+  if (block_of(source).type == cudaMemoryTypeDevice && block_of(target).type != cudaMemoryTypeDevice)
+    enqueue_download(stream, size, [=] { return memmove(target, source, size), true; });
+  else if (block_of(source).size || stream.queue.empty())
     enqueue(stream, [=] { return memmove(target, source, size), true; });
   else
     enqueue(stream, [=, staged = std::string(static_cast<const char*>(source), size)] { return staged.copy(static_cast<char*>(target), size), true; });

@@ -1,6 +1,7 @@
 // Streams and events. Work runs at once unless it is queued behind a collective that waits for its peers.
 #include <pthread.h>
 #include <signal.h>
+#include <unistd.h>
 
 #include <algorithm>
 #include <chrono>
@@ -17,6 +18,7 @@ namespace {
 
 using namespace std::chrono_literals;
 constexpr std::chrono::microseconds FIRST_PAUSE = 100us, LONGEST_PAUSE = 5ms;
+constexpr size_t MAX_LAUNCHES = 1024, HELD_FROM_BYTES = 16384;
 
 // Never destroyed, since torch's threads make calls while the process exits.
 struct State {
@@ -97,9 +99,28 @@ Stream& stream_of(cudaStream_t handle) {
 
 void enqueue(Stream& stream, Work work) {
   if (stream.queue.empty() && !is_held_up(stream.device) && work()) return;
+  if (stream.queue.size() >= MAX_LAUNCHES) {
+    log("full", stream.device, R"("stream":%d,"is_main_thread":%s)", stream.id, gettid() == getpid() ? "true" : "false");
+    std::unique_lock callers(state().mutex, std::adopt_lock);
+    while (stream.queue.size() >= MAX_LAUNCHES && !error_of(stream.device)) state().has_progressed.wait_for(callers, LONGEST_PAUSE);
+    callers.release();
+  }
   stream.queue.emplace_back(++state().enqueued, std::move(work));
   if (!std::exchange(state().has_thread, true)) std::thread(run_streams).detach();
   state().has_work.notify_one();
+}
+
+void enqueue_download(Stream& stream, size_t size, Work work) {
+  size_t ahead = 0;
+  for (const Stream& other : state().streams)
+    if (&other != &stream && other.device == stream.device) ahead += other.download_bytes;
+  if (ahead) log("behind", stream.device, R"("stream":%d,"bytes":%zu)", stream.id, ahead);
+  stream.download_bytes += size;
+  enqueue(stream, [&stream, size, work] {
+    if (size >= HELD_FROM_BYTES && exists(fault("downloads-are-held"))) return false;
+    stream.download_bytes -= size;
+    return work();
+  });
 }
 
 cudaError_t finish(Lock& lock, Stream& stream) {
