@@ -26,7 +26,7 @@ from bench.steps.epochs_script import note
 WORDS, WIDTH, NARROW, HIDDEN, LAYERS, TOKENS = 49_152, 576, 192, 1536, 30, 64
 
 
-class Layer(nn.Module):
+class Layer(nn.Module):  # type: ignore[misc]
     """The weights of a Llama's layer. Attention itself has none, and is left out."""
 
     def __init__(self) -> None:

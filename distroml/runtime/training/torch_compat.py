@@ -291,6 +291,17 @@ NEVER_COMPILED_MODULES: Final = never_compiled.__module__, f"{COMPILER_PACKAGE}.
 """The modules of the frames that ``never_compiled`` puts above a function."""
 
 
+def hide_from_dynamo(*functions: Callable[..., Any]) -> bool:
+    """Keep Dynamo from compiling some functions and what they call, without a wrapper. Return whether that is possible."""
+    frames = _optional("torch:_C._dynamo.eval_frame")
+    if not hasattr(frames, "set_code_exec_strategy"):
+        return False
+    skip = frames._FrameExecStrategy(frames._FrameAction.SKIP, frames._FrameAction.SKIP)
+    for function in functions:
+        frames.set_code_exec_strategy(function.__code__, skip)
+    return True
+
+
 def _compiled_module() -> object:
     """Return a stub with the attributes of ``OptimizedModule``. A real one would make Dynamo patch PyTorch."""
     return _stub_of(import_compiler().OptimizedModule)
@@ -485,6 +496,11 @@ scaler_states: Callable[[torch.amp.GradScaler], dict[int, Any]] = attrgetter(
     )
 )
 """Returns a scaler's record of what each optimizer has done since the last ``update``."""
+SCALE, GROWTH_TRACKER = (
+    _attribute(Part.TRAINING, f"GradScaler.{name}", lambda: torch.amp.GradScaler("cpu"))
+    for name in ("_scale", "_growth_tracker")
+)
+"""The attributes with a scaler's two tensors, which are None before its first use."""
 LOADER_ITERATOR: Final = _attribute(Part.TRAINING, "DataLoader._iterator", lambda: DataLoader([]))
 """The attribute in which a ``DataLoader`` with ``persistent_workers`` stores its iterator and worker processes."""
 LoaderIterator: type = _object(Part.CALLBACKS, "torch.utils.data.dataloader:_BaseDataLoaderIter")
@@ -716,7 +732,7 @@ FSDP1_WRAPPED: Final = (
     + "."
 )
 """The name component that a wrapper of FSDP1 adds, except in a ``state_dict``."""
-_flattened_flag = _late(Part.FSDP1, f"{_FSDP1}._common_utils:FSDP_FLATTENED")
+_flattened_flag = cache(_late(Part.FSDP1, f"{_FSDP1}._common_utils:FSDP_FLATTENED"))
 
 
 def flat_shard(module: Any) -> Tensor | None:

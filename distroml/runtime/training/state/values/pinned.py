@@ -43,7 +43,7 @@ class PinnedMemory:
             return
         sizes = [tensor.nbytes for tensor in tensors]
         block_sizes, places = pack(sizes, [len(block) for block in self._blocks])
-        self._blocks += map(self._new_block, block_sizes[len(self._blocks) :])
+        self._blocks += map(self.new_block, block_sizes[len(self._blocks) :])
         self._forms, self._views = (
             forms,
             [
@@ -66,7 +66,7 @@ class PinnedMemory:
             torch.accelerator.current_stream(device).synchronize()
         return list(self._views)
 
-    def _new_block(self, size_bytes: int) -> Tensor:
+    def new_block(self, size_bytes: int) -> Tensor:
         if self._pins:
             try:
                 return torch.empty(size_bytes, dtype=torch.uint8, device="cpu", pin_memory=True)

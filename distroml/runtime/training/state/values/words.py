@@ -12,5 +12,6 @@ def rows_of_words(data: Tensor, row_words: int) -> tuple[Tensor, Tensor]:
     """Split flat bytes into a table with ``row_words`` words in each row, and the bytes that fill no row."""
     if data.storage_offset() % WORD_BYTES:
         data = data.clone()
-    end = len(data) - len(data) % (WORD_BYTES * row_words)
-    return data[:end].view(torch.int64).view(-1, row_words), data[end:]
+    left = data.nbytes % (WORD_BYTES * row_words)
+    whole, rest = data.split_with_sizes((data.nbytes - left, left))
+    return whole.view(torch.int64).view(-1, row_words), rest

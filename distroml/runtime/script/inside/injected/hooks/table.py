@@ -147,7 +147,7 @@ MEMORY = _feature(
     steers="""
         optimizer-step gradient-hooks stop-signals builtins.enumerate sys.stdout torch.autograd.backward
         *.__iter__ *.set_epoch DataLoader._get_iterator DataLoader._index_sampler DataLoader.check_worker_number_rationality
-        _BaseDataLoaderIter.__next__ _MapDatasetFetcher.fetch *Graph.capture_begin
+        _BaseDataLoaderIter.__next__ _MapDatasetFetcher.fetch *Graph.capture_begin UntypedStorage.resize_ Tensor.grad
         accelerate.data_loader.broadcast DataLoaderDispatcher.slice_fn DataLoaderDispatcher._fetch_batches
         torch.distributed.distributed_c10d._new_process_group_helper torch.distributed.distributed_c10d.*_timeout
         torch.distributed.*batch_isend_irecv torch.utils.data._utils.signal_handling._set_worker_signal_handlers

@@ -29,7 +29,11 @@ from distroml.runtime.script.inside.injected.line import DIRECTORY
 from distroml.runtime.script.inside.restore.rollback import placement, plans
 from distroml.runtime.script.inside.restore.rollback.arenas import keepers
 from distroml.runtime.script.inside.restore.rollback.arenas.arena import Arena
-from distroml.runtime.script.inside.restore.rollback.blobs.tensors import Captured, trained_blobs
+from distroml.runtime.script.inside.restore.rollback.blobs.tensors import (
+    LEFT_OUT,
+    Captured,
+    trained_blobs,
+)
 from distroml.runtime.script.inside.restore.rollback.network.peers import Meeting, Network, Peers
 from distroml.runtime.script.inside.restore.rollback.placement import Transfers
 from distroml.runtime.script.inside.restore.rollback.plans import (
@@ -42,7 +46,11 @@ from distroml.runtime.script.inside.restore.rollback.plans import (
     RankInfo,
 )
 from distroml.runtime.script.inside.restore.rollback.staging.copies import Copies
+from distroml.runtime.script.inside.restore.rollback.staging.drops import Drops
+from distroml.runtime.script.inside.restore.rollback.staging.pinning import Pinning
+from distroml.runtime.script.inside.restore.rollback.staging.preparation import WORTH_BYTES
 from distroml.runtime.script.inside.restore.rollback.staging.streams import has_streams
+from distroml.runtime.script.inside.restore.rollback.staging.uploads import Uploads
 from distroml.runtime.script.inside.state.capture.digests import ROW_BYTES, digest_of, digests_of
 from distroml.runtime.training import torch_compat
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
@@ -73,6 +81,9 @@ class Draft(NamedTuple):
     """The sizes of the parameters."""
     frozen: Collection[int]
     outline: Callable[[Sequence[Digest]], bytearray]
+    gradients: set[int]
+    """The slots that are not needed if the script drops the gradients of ``with_gradients`` unread."""
+    with_gradients: Sequence[Tensor]
 
 
 class _Plan(NamedTuple):
@@ -85,6 +96,8 @@ class _Plan(NamedTuple):
     """The large tensors that the arena lacks."""
     contents: dict[Digest, memoryview]
     """The other blobs that it lacks."""
+    changing: list[int]
+    """The sizes of its own tensors that are not frozen."""
 
 
 class Snapshots:
@@ -128,8 +141,14 @@ class Snapshots:
         self._layout: list[tuple[int, torch.device]] | None = None
         self._usual: set[int] | None = None
         """The slots that this rank has had to copy since the layout's second snapshot. The first copies frozen ones too."""
-        self._arena, self._beside = self._open_arenas()
-        self.copies = Copies(self._arena)
+        self._has_stored = False
+        """Whether this object has completed a snapshot."""
+        self._device: torch.device | None = None
+        """A device from which tensors are copied."""
+        arena, self._beside = self._open_arenas()
+        self._pinning = Pinning.of(arena)
+        self._arena, self.copies = self._pinning.arena, Copies(self._pinning)
+        self._drops = Drops()
 
     @property
     def complete(self) -> Attempt | None:
@@ -143,8 +162,9 @@ class Snapshots:
 
     @property
     def is_busy(self) -> bool:
-        """Whether this rank's background thread is still at the last snapshot."""
-        return self._mirroring is not None and not self._mirroring.done()
+        """Whether this rank's background thread is still at the last snapshot, or the next one's memory is not ready."""
+        is_mirroring = self._mirroring is not None and not self._mirroring.done()
+        return is_mirroring or self.copies.preparation.is_busy
 
     def recover(self, *, checks_trained: bool = True) -> tuple[Label | None, bool]:
         """Find the newest complete snapshot, and fetch the blobs that are missing on this node.
@@ -179,7 +199,8 @@ class Snapshots:
                 target: {key: arena.snapshots[label].pieces[key] for key in keys}
                 for target, keys in sends.items()
             }
-            self._exchange(label, placement.negotiate(peers, arena.held, outgoing, sources), homes)
+            transfers = placement.negotiate(peers, arena.held, outgoing, sources)
+            self._exchange(label, transfers, homes, are_guests=False)
         return label, bool(had_any)
 
     def adopt(
@@ -226,6 +247,29 @@ class Snapshots:
         assert outline is not None
         return outline, lambda digest: _view(homes[digest], digest)
 
+    def uploads(self) -> Uploads:
+        """Return the only means by which ``blobs`` may be copied to a device, since some lie in pinned ranges."""
+        return Uploads(self._pinning)
+
+    def prepare(self, tensors: Sequence[Tensor]) -> bool:
+        """Begin to get the memory for this rank's share of some tensors, and return whether any rank has to.
+
+        Until ``is_busy`` ends, ``take`` would hold the script up for the remaining pages.
+        """
+        self.wait()
+        large, sizes = [tensor for tensor in tensors if tensor.nbytes >= ROW_BYTES], {b"": 0}
+        self._device = _device_among(large)
+        self._allow_for(self._peers.agree(sum(tensor.nbytes for tensor in large), max))
+        with suppress(RuntimeError):  # the snapshot itself reports it
+            self.copies.begin(large)
+            self.copies.digests.wait()
+            digests = self.copies.digests.result()
+            sizes |= {digest: tensor.nbytes for digest, tensor in zip(digests, large, strict=True)}
+        held, team = self._arena.held, self._peers.team
+        share = plans.sizes_in(team.ask(Offer(sizes, held), partial(plans.share_out, team.ranks)))
+        has_begun = self._prepare([share[digest] for digest in share.keys() - held if digest])
+        return self._peers.agree(has_begun, any)
+
     def draft(self, step: int, captured: Captured) -> Draft:
         """Start the digests of this rank's state after ``step``. This involves no other rank, and may fail on this one."""
         self.wait()
@@ -236,18 +280,24 @@ class Snapshots:
         self.copies.begin(tensors, [given[at] for at in trained])
         sizes = [tensor.nbytes for tensor in tensors]
         weights = [tensor.nbytes for tensor in given[: captured.parameter_count]]
-        return Draft(step, tensors, order, sizes, weights, captured.frozen, captured.outline)
+        gradients = {slot for slot, index in enumerate(order) if index in captured.gradients}
+        parts = captured.frozen, captured.outline, gradients, captured.with_gradients
+        return Draft(step, tensors, order, sizes, weights, *parts)
 
-    def take(self, draft: Draft | None) -> bool:
+    def take(self, draft: Draft | None, *, may_await_step: bool = False) -> bool:
         """Store a draft as a memory snapshot, and send it to other nodes in the background.
 
         Return whether it was taken. If any rank passes None, it is not, and the previous one stays.
+
+        Args:
+            may_await_step: whether it may become complete only in the next step, which shows if it needs its gradients.
 
         Raises:
             TooLittleMemory: a node has too little free memory. Nothing was copied, and the previous snapshot stays.
             NotFinite: the weights have been spoiled, with the same consequences.
         """
         self.wait()
+        self.copies.preparation.stop()
         tensors, sizes = (draft.tensors, draft.sizes) if draft else ([], [])
         large = [tensor for tensor in tensors if tensor.nbytes >= ROW_BYTES]
         layout = [(tensor.nbytes, tensor.device) for tensor in large]
@@ -263,8 +313,9 @@ class Snapshots:
         self._serial += 1
         self.attempted = Attempt(self._rank_info.generation, self._serial, draft.step)
         if layout != self._layout:
-            self._usual = None
+            self._usual, self._device = None, _device_among(large)
             self.copies.forget()
+        can_watch = may_await_step and self.copies.uses_devices
         if needs_digests:
             self.copies.digests.wait()
             digests = self.copies.digests.result()
@@ -273,16 +324,22 @@ class Snapshots:
             plan = self._plan(draft, digests, copied=None)
             assert plan is not None
             slots = {*plan.slots.values(), *(self._usual or ())}
-            self.copies.start(tensors, self._reserve(slots, sizes), may_be_late=False)
+            extents = self._reserve(slots, sizes)
+            self.copies.preparation.give_back()  # some tensors may have stayed the same
+            self.copies.start(tensors, extents, may_be_late=False)
             if not self.copies.uses_devices:
                 self._store(plan)  # a script that fails in its next step finds it
             elif layout == self._layout:
                 self._usual = slots
                 self.copies.try_out(large, digests)
             self._layout = layout
-            finish = partial(self._finish, plan)
+            self._drops.watch(draft.with_gradients if can_watch else ())
+            finish: Callable[[], _Plan | None] = partial(self._finish, plan)
         else:
-            self.copies.start(tensors, self._reserve(self._usual or (), sizes), may_be_late=True)
+            if not self._drops.watch(draft.with_gradients if can_watch else ()):
+                draft = draft._replace(gradients=set())
+            slots = (self._usual or set()) - draft.gradients
+            self.copies.start(tensors, self._reserve(slots, sizes), may_be_late=True)
             # Without the tensors, or gradients that the script drops would keep their memory.
             finish = partial(self._finish_routine, draft._replace(tensors=[]))
         self.follows_failure, self.has_failed = self.has_failed, False
@@ -291,25 +348,37 @@ class Snapshots:
 
     def wait(self) -> None:
         """Wait until the last snapshot has been replicated to all nodes that should have it, or has failed."""
+        self._drops.end()
         if (mirroring := self._mirroring) is not None:
             self._mirroring = None
             mirroring.result()
 
+    def before_update(self) -> None:
+        """Make an optimizer's update wait for the copies, and note that it may read the gradients."""
+        self._drops.end()
+        self.copies.before_update()
+
     def clear(self) -> None:
         """Drop all snapshots, and free their memory."""
         self.wait()
-        self.copies.release()
+        self.copies.finish()
+        self._pinning.release()
         self._arena.clear()
         self._label = self._layout = None
         self._pinned = []
 
     def close(self) -> None:
-        """End the connections and the background thread, and let go of the arenas, which stay as they are."""
+        """End the connections and the background thread, and let go of the arenas, which stay as they are.
+
+        This rank's own stays mapped and pinned, in case the process gets it again.
+        """
         self.network.links.abort("the ranks connect anew")
+        self._drops.end()
         self._thread.shutdown()
         self.network.links.close()
-        self.copies.release()
-        for arena in (self._arena, *self._beside):
+        self.copies.finish()
+        self._pinning.keep()
+        for arena in self._beside:
             arena.close()
 
     def _still_pinned(self) -> list[Label]:
@@ -331,6 +400,7 @@ class Snapshots:
         """Settle with the other ranks who stores what. Return None if a blob that is needed was not ``copied``.
 
         Args:
+            digests: the digest of each slot, or ``LEFT_OUT``.
             copied: the slots that have a good copy, or None if any slot can still be copied.
 
         Raises:
@@ -341,11 +411,14 @@ class Snapshots:
         # The digests have arrived, so all earlier collectives have ended. An abort ends one without a result.
         if error := torch_compat.error_in_groups():
             raise CollectiveBroken(f"NCCL error in a process group of the script: {error}")
-        held, usual = self._arena.held, self._usual or set()
+        held = self._arena.held
+        usual = {slot for slot in self._usual or () if digests[slot] != LEFT_OUT}
         outline = draft.outline(_unsorted(digests, draft.order))
         (outline_digest,) = digests_of([torch.frombuffer(outline, dtype=torch.uint8)])
         slots = {
-            digests[slot]: slot for slot in (*range(len(digests)), *usual) if draft.sizes[slot]
+            digests[slot]: slot
+            for slot in (*range(len(digests)), *usual)
+            if draft.sizes[slot] and digests[slot] != LEFT_OUT
         }
         sizes = {outline_digest: len(outline)} | {key: draft.sizes[at] for key, at in slots.items()}
         frozen = {key for key, at in slots.items() if not held and draft.order[at] in draft.frozen}
@@ -363,13 +436,13 @@ class Snapshots:
         new = [
             *((digests[slot], draft.sizes[slot]) for slot in unreserved),
             *((digest, len(data)) for digest, data in contents.items()),
-            *(blob for wanted in transfers.receives.values() for blob in wanted.items()),
         ]
-        needed = self._arena.growth_bytes(size for _, size in new)
+        guests = [blob for wanted in transfers.receives.values() for blob in wanted.items()]
+        needed = self._arena.growth_bytes((size for _, size in new), (size for _, size in guests))
         if not held:  # the next snapshot is written beside this one
             pieces = *own.pieces.values(), *transfers.holding.pieces.values()
             frozen = {digest for piece in pieces for digest in piece.frozen}
-            needed += sum(size for digest, size in new if digest not in frozen)
+            needed += sum(size for digest, size in (*new, *guests) if digest not in frozen)
         missed = set() if copied is None else {*large.values()} - copied
         if self._usual is not None:
             self._usual |= missed
@@ -385,7 +458,17 @@ class Snapshots:
         if shortage:
             raise TooLittleMemory(*shortage)
         label = self._new_label(draft.step, piece_count)
-        return None if is_missed else _Plan(label, own, transfers, large, contents)
+        stored = (slots[digest] for digest in own.blobs & slots.keys())
+        changing = [draft.sizes[at] for at in stored if draft.order[at] not in draft.frozen]
+        return None if is_missed else _Plan(label, own, transfers, large, contents, changing)
+
+    def _prepare(self, sizes: Collection[int]) -> bool:
+        """Begin to get the memory for new blobs if the node has room for those of all its ranks, and return whether."""
+        arena = self._arena
+        needed = arena.growth_bytes(sizes) * len(self.network.team)
+        if needed >= WORTH_BYTES and needed > _room_bytes():
+            return False
+        return self.copies.preparation.start(arena.own_bytes_with(sizes), self._device)
 
     def _new_label(self, step: int, piece_count: int) -> Label:
         rank_info = self._rank_info
@@ -404,43 +487,51 @@ class Snapshots:
             self._arena.allocate(digest, len(data))[:] = data
         self._arena.record(plan.label, plan.own)
 
-    def _in_background(self, finish: Callable[[], None]) -> None:
+    def _in_background(self, finish: Callable[[], _Plan | None]) -> None:
         began_s = time.monotonic()
         try:
             with self.network.in_time():
                 self.copies.wait(self.network.links.check)
-            finish()
+            plan = finish()
+            self._arena.retain(self._label, *self._still_pinned())
+            if plan is not None:
+                self.sending_s = time.monotonic() - began_s
+                if not self._has_stored:  # the second lies beside it
+                    self._has_stored = True
+                    self._prepare(plan.changing)
         except BaseException as error:
             self.network.links.abort(str(error))  # or the other ranks would wait for this one
             raise
-        self._arena.retain(self._label, *self._still_pinned())
-        if not self.has_failed:
-            self.sending_s = time.monotonic() - began_s
 
-    def _finish_routine(self, draft: Draft) -> None:
+    def _finish_routine(self, draft: Draft) -> _Plan | None:
         digests, plan = self.copies.digests.result(), None
+        copied = (self._usual or set()) - draft.gradients - self.copies.torn(digests)
+        if draft.gradients and self._drops.have_come():
+            digests = [LEFT_OUT if at in draft.gradients else one for at, one in enumerate(digests)]
         # The next snapshot reports the problem, if it lasts.
         with suppress(TooLittleMemory, NotFinite):
-            plan = self._plan(draft, digests, (self._usual or set()) - self.copies.torn(digests))
-        if plan is None:
-            self.has_failed = True
-        else:
-            self._finish(plan)
+            plan = self._plan(draft, digests, copied)
+        self.has_failed = plan is None
+        return None if plan is None else self._finish(plan)
 
-    def _finish(self, plan: _Plan) -> None:
+    def _finish(self, plan: _Plan) -> _Plan:
         arena = self._arena
         if plan.label not in arena.snapshots:
             self._store(plan)
-        self._exchange(plan.label, plan.transfers, dict.fromkeys(plan.own.blobs, arena))
+        homes = dict.fromkeys(plan.own.blobs, arena)
+        self._exchange(plan.label, plan.transfers, homes, are_guests=True)
         self._label = plan.label
+        return plan
 
-    def _exchange(self, label: Label, transfers: Transfers, homes: dict[Digest, Arena]) -> None:
+    def _exchange(
+        self, label: Label, transfers: Transfers, homes: dict[Digest, Arena], *, are_guests: bool
+    ) -> None:
         """Run the transfers, and wait until all ranks have committed their blobs."""
         sends, receives, holding = transfers
         self._peers.move(
             {rank: [homes[key].buffer(key) for key in keys] for rank, keys in sends.items()},
             {
-                rank: [self._arena.allocate(*blob) for blob in sizes.items()]
+                rank: [self._arena.allocate(*blob, is_guest=are_guests) for blob in sizes.items()]
                 for rank, sizes in receives.items()
             },
         )
@@ -499,6 +590,10 @@ class Snapshots:
 
 def _view(arena: Arena, digest: Digest) -> Tensor:
     return torch.frombuffer(arena.buffer(digest), dtype=torch.uint8)
+
+
+def _device_among(tensors: Sequence[Tensor]) -> torch.device | None:
+    return next((tensor.device for tensor in tensors if has_streams(tensor)), None)
 
 
 def _placeholder(slot: int) -> bytes:

@@ -8,7 +8,7 @@ import signal
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, NoReturn, TypeVar
@@ -24,6 +24,7 @@ from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.script.inside import log
 from distroml.runtime.script.inside.groups import timeouts
 from distroml.runtime.script.inside.injected import line
+from distroml.runtime.script.inside.injected.hooks.imports import without_collections
 from distroml.runtime.script.inside.restore.rollback import notes
 from distroml.runtime.script.inside.restore.rollback.arenas import keepers
 from distroml.runtime.script.inside.restore.rollback.blobs.tensors import State, position_in
@@ -43,6 +44,7 @@ from distroml.runtime.script.inside.restore.rollback.snapshots import (
     Snapshots,
     TooLittleMemory,
 )
+from distroml.runtime.script.inside.restore.rollback.staging.preparation import WORTH_BYTES
 from distroml.runtime.script.inside.restore.rollback.verification.records import Records
 from distroml.runtime.script.inside.restore.rollback.verification.verifier import Verifier
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
@@ -54,7 +56,7 @@ The default ``max_restarts`` allows one more start, without the snapshot. After 
 is one, because the same error twice would end the job.
 """
 COLD_SNAPSHOTS: Final = 2
-"""The number of initial snapshots that are not timed, since page faults make them several times slower."""
+"""The number of initial snapshots that are not timed, since they also plan, and may have to fault pages in."""
 REFUSING_S: Final = 5.0
 """How long a rank that refuses by itself leaves it to rank 0, which mostly has the same reason, to say so and end the run."""
 T = TypeVar("T")
@@ -183,7 +185,7 @@ class Training:
         self.notes = notes.Notes(rank_info.generation)
         self.snapshot_count = 0
         self._step = 0
-        self._has_given_up = False
+        self._has_given_up = self._has_asked_for_memory = False
         self._hooks: list[Any] = []
         self.rereading_s = 0.0
         """How long a restart would read data again to reach the last snapshot, as the loop estimates it."""
@@ -414,8 +416,8 @@ class Training:
         self.verifier.end_step(completed, self._state)
         if not self._is_settled(position) and (is_due or completed >= self._pace.due_step):
             with self.unless_late():
-                if is_due or self._pace.is_set or self._is_idle():
-                    self._snapshot(position)
+                if is_due or self._pace.is_set or (self._is_idle() and self._has_memory()):
+                    self._snapshot(position, may_await_step=not is_due)
         self.verifier.weigh(self._state)
         self.verifier.is_nearly_due = completed + stride >= self._pace.due_step
 
@@ -683,9 +685,28 @@ class Training:
         self._pace.put_off(self._step)
         return False
 
+    def _has_memory(self) -> bool:
+        """Return whether a snapshot finds its memory ready. If not, have that prepared, and put the snapshot off.
+
+        Only the first needs this, because it has the memory of the second prepared by itself.
+        """
+        if self._has_asked_for_memory or self.snapshot_count:
+            return True
+        self._has_asked_for_memory, is_large, tensors = True, False, []
+        with suppress(Exception):  # the snapshot itself reports what cannot be copied
+            is_large = self._state.parameter_bytes() >= WORTH_BYTES
+        if not self._peers.agree(is_large, any):
+            return True
+        with suppress(Exception):
+            tensors = self._state.trained_tensors()
+        if not self._snapshots.prepare(tensors):
+            return True
+        self._pace.put_off(self._step)
+        return False
+
     def _before_update(self, *_: object) -> None:
         """Let the update wait for the copy, and at an interval of 1 for replication, which bounds the loss to one step."""
-        self._snapshots.copies.before_update()
+        self._snapshots.before_update()
         if self._pace.every == 1 and self._pace.is_strict:
             began_s = time.monotonic()
             self._await_mirror()
@@ -695,15 +716,19 @@ class Training:
         with self.unless_late():
             self._snapshots.wait()
 
-    def _snapshot(self, position: object) -> None:
+    def _snapshot(self, position: object, *, may_await_step: bool = False) -> None:
         if self._pace.is_set:
             self._background.wait()
         self._reports.await_saves()  # a restart from this snapshot would not write them again
         snapshots, pace, ended_s = self._snapshots, self._pace, time.monotonic()
         snapshots.wait()  # not charged: only a set interval or a save brings the script here early
         sending_s, began_s, began_cpu_s = snapshots.sending_s, time.monotonic(), time.thread_time()
-        is_taken = self._take(position)
-        if is_taken and (taken := snapshots.attempted):
+        # A snapshot makes many short-lived objects, for which the collector would walk all imports.
+        with without_collections():
+            is_taken = self._take(position, may_await_step=may_await_step)
+        if not is_taken:
+            snapshots.copies.preparation.give_back()
+        elif taken := snapshots.attempted:
             self.verifier.snapshot_taken(taken, oldest=snapshots.complete or taken)
         if self._files:
             self._files.after_snapshot(is_taken=is_taken, follows_failure=self.follows_failure)
@@ -723,7 +748,7 @@ class Training:
             self._reports.snapshot_taken(pace, self.rereading_s)
         pace.count_from(self._step)
 
-    def _take(self, position: object) -> bool:
+    def _take(self, position: object, *, may_await_step: bool) -> bool:
         """Take a snapshot if all ranks can, and report this rank's reason if not."""
         draft, obstacle, files = None, None, self._files and self._files.capture()
         try:
@@ -735,7 +760,8 @@ class Training:
             obstacle = NoSnapshot.NOT_COPIED(error=error)
         try:
             # An incomplete snapshot would change the result. The previous one is still valid.
-            is_taken = self._snapshots.take(None if self._reports.is_at_risk() else draft)
+            draft = None if self._reports.is_at_risk() else draft
+            is_taken = self._snapshots.take(draft, may_await_step=may_await_step)
         except NotFinite:
             self._reports.report(NoSnapshot.NOT_FINITE())
             return False
@@ -757,8 +783,11 @@ class Training:
         try:
             models = self._review.saved_models()
             state = self._state if models is None else self._state.with_modules(models)
-            with self.verifier.checking_loaders(is_edited=self._review.edit is not None):
-                state.restore(*self._snapshots.blobs())
+            with (
+                closing(self._snapshots.uploads()) as uploads,
+                self.verifier.checking_loaders(is_edited=self._review.edit is not None),
+            ):
+                state.restore(*self._snapshots.blobs(), uploads.copy)
         except Exception as error:
             kind = "" if isinstance(error, DistroMLError) else f"{type(error).__name__}: "
             problems.append((self.rank_info.rank, f"{kind}{error}"))

@@ -90,7 +90,9 @@ class Originals:
         )
 
     def _is_original(self, place: Place, tensor: Any) -> bool:
-        if place not in self._memories or not _has_memory(tensor):
+        if place not in self._memories or not issubclass(type(tensor), Tensor):
+            return False
+        if not _has_memory(tensor := _local(tensor)):
             return False
         storage, span = self._memories[place]
         return storage() is _storage_of(tensor) and span == _span_of(tensor)

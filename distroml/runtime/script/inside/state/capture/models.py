@@ -10,6 +10,7 @@ from torch.optim import Optimizer
 
 from distroml.errors import DistroMLError
 from distroml.runtime.script.inside.state.capture.addresses import BUFFERS
+from distroml.runtime.script.inside.state.capture.pickling import Copy
 from distroml.runtime.training import torch_compat
 from distroml.runtime.training.state.values.stateful import parameters_of
 from distroml.runtime.training.state.values.variables.native import local_of
@@ -58,7 +59,7 @@ class ModelState:
             if bool(getattr(owner, name)) != value:
                 setattr(owner, name, bool(value))
 
-    def restore_parameters(self, saved: Mapping[str, Tensor]) -> None:
+    def restore_parameters(self, saved: Mapping[str, Tensor], copy: Copy = Tensor.copy_) -> None:
         """Overwrite the parameters with the ``saved`` values, which may be on any device.
 
         Raises:
@@ -68,7 +69,7 @@ class ModelState:
         for name, parameter in self.parameters.items():
             if _form(local := local_of(parameter).data) != _form(saved[name]):
                 raise DistroMLError(f"the parameter {name} has changed its shape or dtype")
-            local.copy_(saved[name])
+            copy(local, saved[name])
 
     def restore_buffers(self, saved: Mapping[str, Tensor], replaced: Collection[str] = ()) -> None:
         """Overwrite the existing buffers with the ``saved`` values, replacing those of another shape or dtype.

@@ -26,6 +26,8 @@ from distroml.runtime.training.state.values.variables.native import (
 
 Refer = Callable[[Any], Hashable | None]
 """A callback that returns the key of an externally stored object, or None. Built-in values bypass it."""
+Copy = Callable[[Tensor, Tensor], object]
+"""A function that overwrites its first tensor with the second, which is a stored one."""
 
 
 def dumps(value: object, refer: Refer = lambda obj: None) -> bytes:
@@ -83,14 +85,22 @@ class Apart:
     Args:
         meshes: the device meshes of the DTensors that may occur. The list gets this rank's shard of each.
         copies: False if loading may return the list's own tensors, where they have the right device and strides.
+        copy: how loading copies the list's tensors, which must then be contiguous. By default torch does.
     """
 
     def __init__(
-        self, tensors: list[Tensor], meshes: Sequence[Any] = (), *, copies: bool = True
+        self,
+        tensors: list[Tensor],
+        meshes: Sequence[Any] = (),
+        *,
+        copies: bool = True,
+        copy: Copy | None = None,
     ) -> None:
-        self.tensors, self._meshes, self._copies = tensors, meshes, copies
+        self.tensors, self._meshes, self._copies, self._copy = tensors, meshes, copies, copy
         self._keys: dict[int, tuple[Tensor, Hashable]] = {}
         self._loaded: dict[int, Tensor] = {}
+        self.repeated: set[int] = set()
+        """The indices of the tensors that occur in more than one pickle."""
 
     def dumps(self, value: object) -> bytes:
         """Pickle a value, and append its tensors to the list without copying them."""
@@ -129,7 +139,7 @@ class Apart:
             and is_known == is_sharded(target)
             and (device, layout_of(saved, strides)) == (form_of(local)[0], layout_of(local))
         ):
-            local.copy_(saved)
+            (self._copy or Tensor.copy_)(local, saved)
             self._loaded[number] = target
 
     def _refer(self, obj: Any) -> Hashable | None:
@@ -141,12 +151,17 @@ class Apart:
                 local, sharding = local_of(obj), _sharding_of(obj, self._meshes)
             self._keys[id(obj)] = obj, (len(self.tensors), form_of(local), sharding)
             self.tensors.append(local)
+        else:
+            self.repeated.add(self.number_of(obj))
         return self._keys[id(obj)][1]
 
     def _find(self, key: Any) -> Tensor:
         number, form, sharding = key
         if number not in self._loaded:
-            tensor = formed(self.tensors[number], form, copies=self._copies)
+            tensor = saved = self.tensors[number]
+            if self._copy is not None:
+                self._copy(tensor := torch.empty_like(saved, device=form[0]), saved)
+            tensor = formed(tensor, form, copies=self._copies and tensor is saved)
             if sharding is not None:
                 mesh, *layout = sharding
                 tensor = sharded(tensor, self._meshes[mesh], *layout)

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple, Protocol
 
 from torch import nn
 
+from distroml.runtime.script.inside.state.capture import scalers
 from distroml.runtime.script.inside.state.variables.changes import Changes, Scanning
 
 
@@ -62,7 +63,7 @@ class Inventory:
         for part in parts:
             if isinstance(part, Scanning):
                 self.on_scan(part.scan(is_thorough=True))
-        return [part.state_dict() for part in parts]
+        return [*map(scalers.state_of, parts)]
 
     def load_state_dict(self, states: list[Any] | dict[str, Any]) -> None:
         # For a script's own loop, release 0.5.0 has saved the only part without a list.

@@ -19,7 +19,7 @@ from torch.utils.data import DataLoader
 
 from distroml.model.layout.obstacles import NoSnapshot
 from distroml.runtime.script.inside import log
-from distroml.runtime.script.inside.state.capture import shards
+from distroml.runtime.script.inside.state.capture import scalers, shards
 from distroml.runtime.script.inside.state.capture.addresses import Originals, tensors_in
 from distroml.runtime.script.inside.state.capture.models import outermost
 from distroml.runtime.script.inside.state.edits import edit, schedules, settings
@@ -146,7 +146,9 @@ class ScriptObjects:
                 for path, value in held.items()
                 if readers
             },
-            "stateful": {name: stateful.state_dict() for name, stateful in self._stateful.items()},
+            "stateful": {
+                name: scalers.state_of(stateful) for name, stateful in self._stateful.items()
+            },
             "replaced": self._originals.replaced(self._stateful),
             "iterators": self._iterators(held.values()),
             "epochs": self._epochs and self._epochs.state_dict(),

@@ -34,6 +34,7 @@ from distroml.runtime.script.inside.state.variables.readers import TOO_LARGE
 from distroml.runtime.script.inside.state.variables.restoring import Restoration
 from distroml.runtime.script.inside.state.variables.watch import Watch, form_of, state_of
 from distroml.runtime.training.state.values.variables.decoding import scope_named
+from distroml.runtime.training.state.values.variables.encoding import encode
 from distroml.runtime.training.state.values.variables.kinds import info_of
 from distroml.runtime.training.state.values.variables.members import members_of
 from distroml.runtime.training.state.values.variables.policy import Apart, is_stream, reference_to
@@ -144,6 +145,7 @@ class Variables:
         return {
             "table": watch.table.flush(),
             "logs": dict(watch.logs),
+            **({"unread": watch.unread} if watch.unread else {}),
             "replaced": [place for places in self._replaced.values() for place in places],
             "failure": self._failure,
             "unverified": (self._unwatched + watch.unverified)[: MAX_NAMED + 1],
@@ -212,7 +214,7 @@ class Variables:
         Args:
             state: a later state of that process. It serves for large values, and for all that is within ``but``.
         """
-        later, marked = entries_in(state["table"]) if state else {}, _entries_at(mark)
+        later, marked = _entries_of(state) if state else {}, _entries_at(mark)
         large = {
             path for path, entry in marked.items() if entry.parts is None and entry.form != "alias"
         }
@@ -241,7 +243,7 @@ class Variables:
 
     def load_what_fits(self, state: dict[str, Any]) -> None:
         """Restore as many variables as possible, before the loaders are advanced to their positions."""
-        self._restore(state, entries_in(state["table"]))
+        self._restore(state, _entries_of(state))
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the script's variables from the lost process's state.
@@ -249,7 +251,7 @@ class Variables:
         Raises:
             NotCarried: a required variable cannot be restored, or the scan failed.
         """
-        entries = entries_in(state["table"])
+        entries = _entries_of(state)
         restoration = self._restore(state, entries)
         if restoration is None or state["failure"]:
             failure: Any = state["failure"] or self._failure
@@ -413,6 +415,15 @@ class Variables:
             if byte_log is not None and entries[path][:2] == ("items", "training"):
                 watch.continue_log(path, byte_log)
         self.is_training, self._last_epoch = True, self._epoch()
+
+
+def _entries_of(state: dict[str, Any]) -> dict[Path, Entry]:
+    """Return the entries of a saved state, with the values that were still on a device when its table was written."""
+    entries = entries_in(state["table"])
+    for path, value in state.get("unread", {}).items():
+        encoded = encode(value)
+        entries[path] = Entry("state", "training", encoded.digest(), [encoded.data])
+    return entries
 
 
 def _entries_at(mark: Mark) -> dict[Path, Entry]:

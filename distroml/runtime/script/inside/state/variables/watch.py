@@ -9,6 +9,7 @@ from typing import Any
 
 from torch import nn
 
+from distroml.runtime.script.inside.state.capture import scalers
 from distroml.runtime.script.inside.state.capture.byte_logs import ByteLog
 from distroml.runtime.script.inside.state.edits import credentials
 from distroml.runtime.script.inside.state.variables.entries import (
@@ -93,6 +94,8 @@ class Watch:
         """The variables whose contents the last scan found changed."""
         self.unverified: list[Path] = []
         """The variables that the last scan did not compare in full."""
+        self.unread: dict[Path, dict[str, Any]] = {}
+        """The states of scalers that the last scan has left on their device. Their entries are outdated."""
         self._entering = policy.Entering()
         self.search = Search(
             Limits(
@@ -130,7 +133,7 @@ class Watch:
         scan = Scan(lambda value: apart.key_of(value) or homes.get(id(value)), homes)
         scan.is_thorough, scan.begins_epoch = is_thorough, begins_epoch
         scan.allowance_us, self._costs_us = allowance(self._costs_us), scan.costs_us
-        self.late, self.changed, self.unverified = [], [], []
+        self.late, self.changed, self.unverified, self.unread = [], [], [], {}
         for variable in found.variables:
             path = variable.path
             if path in found.owners and path not in found.listed:
@@ -225,6 +228,10 @@ class Watch:
     ) -> Entry | None:
         value = variable.value
         form = form_of(value)
+        is_known = form == "state" and watched.reader and variable.path in self.table.entries
+        if is_known and not variable.in_library and (state := scalers.unread_state(value)):
+            self.unread[variable.path] = state
+            return None
         cls = ItemsReader if form == "items" else WholeReader
         if (reader := watched.reader) is None or type(reader) is not cls:
             reader = cls(f"'{spelled(variable.path)}'")

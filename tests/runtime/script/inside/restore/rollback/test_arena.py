@@ -44,6 +44,19 @@ def test_memory_is_reused_and_an_unfinished_snapshot_harms_none(arena):
     assert found_by_the_next_process(arena) == []
 
 
+def test_guests_take_none_of_the_own_pages_and_outlast_a_trim(arena):
+    label = write(arena, 1)
+    own_bytes = arena.own_bytes
+    for digest in (b"guest", b"visitor"):
+        arena.allocate(digest, 5000, is_guest=True)[:] = digest[:1] * 5000
+    arena.record(label, Holding({b"guest"}, {}))
+    arena.retain(label)
+    arena.trim()
+    assert found_by_the_next_process(arena) == [1]
+    assert arena.own_bytes == own_bytes
+    assert arena.growth_bytes([], guests=[5000]) == 0 < arena.growth_bytes([5000])
+
+
 def test_a_torn_index_leaves_the_one_before(arena):
     write(arena, 1)
     write(arena, 2)

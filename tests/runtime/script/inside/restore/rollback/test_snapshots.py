@@ -1,6 +1,7 @@
 """Real arenas and connections give each rank its state back, wherever it runs after the loss of a node."""
 
 import itertools
+import os
 import pickle
 import random
 import threading
@@ -8,13 +9,14 @@ import threading
 import pytest
 import torch
 
-from distroml.runtime.script.inside.restore.rollback import snapshots
+from distroml.runtime.script.inside.restore.rollback import pace, snapshots
 from distroml.runtime.script.inside.restore.rollback.arenas import keepers
 from distroml.runtime.script.inside.restore.rollback.arenas.arena import Arena
 from distroml.runtime.script.inside.restore.rollback.blobs.tensors import Captured, State
 from distroml.runtime.script.inside.restore.rollback.network.links import Links
 from distroml.runtime.script.inside.restore.rollback.network.peers import Peers
 from distroml.runtime.script.inside.restore.rollback.snapshots import Snapshots, TooLittleMemory
+from distroml.runtime.script.inside.restore.rollback.staging.preparation import WORTH_BYTES
 from distroml.runtime.script.inside.restore.rollback.training import Training
 from distroml.runtime.script.inside.state.inventory import Inventory
 from distroml.runtime.script.worker.memory.keeper import Keeper
@@ -174,6 +176,37 @@ def test_steps_go_on_while_a_snapshot_is_being_sent(job, monkeypatch):
         arrives.set()
     on_each(lambda training: training.after(11, is_due=True) or training.end(), trainings)
     assert job.start([2, 1]) == {11}
+
+
+@pytest.mark.parametrize("has_room", [True, False], ids=["room", "room-for-one"])
+def test_the_first_snapshots_find_their_memory_ready_and_a_refused_one_gives_it_back(
+    job, monkeypatch, has_room
+):
+    (training,) = map(Training, *job.places([0]), [None])
+    model, size = torch.nn.Linear(WORTH_BYTES // 4, 1, bias=False), WORTH_BYTES
+    training.recover()
+    training.protect(State(Inventory([model], [], names=["model"])))
+    (descriptor,), preparation = (
+        training._snapshots.descriptors,
+        training._snapshots.copies.preparation,
+    )
+    monkeypatch.setattr(snapshots, "_room_bytes", lambda: (3 if has_room else 1.5) * size - used())
+
+    def used():
+        return os.fstat(descriptor).st_blocks * 512
+
+    def step(number):
+        model.weight.data += 1
+        training.after(number)
+        training._snapshots.wait()
+        preparation._thread.join()
+        return training.snapshot_count, round(used() / size)
+
+    training.resume(0)
+    expected = [(0, 1), (1, 2), (2, 2)] if has_room else [(0, 1), (0, 0)]
+    monkeypatch.setattr(pace, "DEAR_S", PATIENCE_S)
+    assert [step(number + 1) for number in range(len(expected))] == expected
+    training.give_up(None)
 
 
 def test_a_tensor_that_one_rank_cannot_read_fails_no_rank(job):

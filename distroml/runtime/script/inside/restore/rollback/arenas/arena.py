@@ -11,6 +11,7 @@ import zlib
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from itertools import chain
 from typing import Final
 
 from distroml.common.host.capacity import meminfo
@@ -20,6 +21,7 @@ from distroml.runtime.script.inside.restore.rollback.plans import Digest, Holdin
 INDEX_BYTES: Final = 256 * 2**20
 """The size of each of the two index areas at the start of the file. Only written pages use memory."""
 ALIGNMENT: Final = 64
+_BLOBS: Final = 2 * INDEX_BYTES
 _HEADER: Final = struct.Struct("qqI")
 """The header of an index: its serial number, size and checksum."""
 
@@ -30,29 +32,37 @@ class _Index:
     extents: dict[Digest, tuple[int, int]] = field(default_factory=dict)
     """The offset and the size of each blob."""
     free: dict[int, list[int]] = field(default_factory=dict)
-    """The offsets of free extents, by capacity. Tensor sizes repeat in each step, so they are reused exactly."""
-    end: int = 2 * INDEX_BYTES
+    """The offsets of free extents, by capacity, which is negated for guests. Tensor sizes repeat in each step."""
+    end: int = _BLOBS
+    """The end of the rank's own extents."""
 
 
 class Arena:
     """A crash-consistent store of one rank's memory snapshots, in an in-memory file.
 
     One process writes it, and others on its node may read it. It takes ownership of ``descriptor``.
+
+    The rank's own blobs lie at the start of the file. **Guests**, the copies of other nodes' blobs, grow down from its
+    end, so that the pages which a device writes can be pinned without them.
     """
 
     def __init__(self, descriptor: int) -> None:
-        self.descriptor = descriptor
+        self.descriptor, self._inode = descriptor, os.fstat(descriptor).st_ino
         self._memory = mmap.mmap(descriptor, 0)
         for advice in (mmap.MADV_DONTFORK, mmap.MADV_DONTDUMP):
             self._memory.madvise(advice)
         self._serial, self._index = 0, _Index()
+        self._guests: int | None = None
+        """The offset of the lowest guest's extent, if it is known."""
+        self.ready_bytes = 0
+        """How much of the own pages this process has had the kernel allocate and map ahead of their use."""
         self.reload()
 
     @classmethod
     def create(cls) -> Arena:
         """Create an empty arena whose address range can hold all of the host's memory."""
         descriptor = memory_files.create("distroml-snapshots")
-        os.ftruncate(descriptor, 2 * INDEX_BYTES + 2 * meminfo()["MemTotal"])
+        os.ftruncate(descriptor, _BLOBS + 2 * meminfo()["MemTotal"])
         return cls(descriptor)
 
     @property
@@ -64,19 +74,28 @@ class Arena:
     def held(self) -> set[Digest]:
         return {digest for holding in self.snapshots.values() for digest in holding.blobs}
 
-    def growth_bytes(self, sizes: Iterable[int]) -> int:
-        """Return how much more memory the arena would use with new blobs of these sizes."""
-        free = self._index.free
-        return sum(
-            size * max(0, count - len(free.get(size, ())))
-            for size, count in Counter(map(_capacity_for, sizes)).items()
-        )
+    @property
+    def version(self) -> tuple[int, int]:
+        """The file, and the number of its indexes so far. Each writer adds one before it changes anything else."""
+        return self._inode, self._serial
 
-    def seal(self) -> memoryview:
-        """Return the whole pages with all extents so far. Later extents begin after them."""
-        index = self._index
-        index.end += -index.end % mmap.PAGESIZE
-        return memoryview(self._memory)[2 * INDEX_BYTES : index.end]
+    @property
+    def own_bytes(self) -> int:
+        """The size of the rank's own extents, including free ones."""
+        return self._index.end - _BLOBS
+
+    def own_bytes_with(self, sizes: Iterable[int]) -> int:
+        """Return what ``own_bytes`` would be with new blobs of these sizes."""
+        return self.own_bytes + self._lacking_bytes(map(_capacity_for, sizes))
+
+    def growth_bytes(self, sizes: Iterable[int], guests: Iterable[int] = ()) -> int:
+        """Return how much more memory the arena would use with new blobs and guests of these sizes."""
+        own = max(0, self.own_bytes_with(sizes) - max(self.own_bytes, self.ready_bytes))
+        return own + self._lacking_bytes(-_capacity_for(size) for size in guests)
+
+    def own_pages(self, size: int) -> memoryview:
+        """Return the whole pages that have the first ``size`` bytes of the rank's own extents, present or future."""
+        return memoryview(self._memory)[_BLOBS : _BLOBS + size + -size % mmap.PAGESIZE]
 
     def reload(self) -> None:
         """Load the newer of the two indexes, ignoring one that was only partly written."""
@@ -87,6 +106,7 @@ class Arena:
                 data = self._memory[begin : begin + size]
                 if zlib.crc32(data, serial) == checksum:
                     self._serial, self._index = serial, _Index(*pickle.loads(data))
+                    self._guests = None
 
     def still_has(self, label: Label) -> bool:
         """Return whether the writing process has not dropped a snapshot yet."""
@@ -98,14 +118,17 @@ class Arena:
         offset, size = self._index.extents[digest]
         return memoryview(self._memory)[offset : offset + size]
 
-    def allocate(self, digest: Digest, size: int) -> memoryview:
+    def allocate(self, digest: Digest, size: int, *, is_guest: bool = False) -> memoryview:
         """Return the buffer for a new blob, which becomes valid once ``record`` has listed it."""
         index, capacity = self._index, _capacity_for(size)
         if digest not in index.extents:
-            if not index.free.get(capacity):
-                index.free.setdefault(capacity, []).append(index.end)
-                index.end += capacity
-            index.extents[digest] = index.free[capacity].pop(), size
+            if free := index.free.get(-capacity if is_guest else capacity):
+                offset = free.pop()
+            elif is_guest:
+                offset = self._guests = self._lowest_guest() - capacity
+            else:
+                offset, index.end = index.end, index.end + capacity
+            index.extents[digest] = offset, size
         return self.buffer(digest)
 
     def rename(self, placeholder: bytes, digest: Digest) -> None:
@@ -145,9 +168,16 @@ class Arena:
 
     def clear(self) -> None:
         """Drop all snapshots, and return their memory to the system."""
-        self._index = _Index()
+        self._index, self._guests = _Index(), None
+        self.trim()
+
+    def trim(self, kept_bytes: int = 0) -> None:
+        """Return the pages that have no extent to the system, but for the first ``kept_bytes`` of the own ones."""
         self._commit()
-        self._memory.madvise(mmap.MADV_REMOVE, 2 * INDEX_BYTES)
+        size = len(self.own_pages(max(kept_bytes, self.own_bytes)))
+        self.ready_bytes, guests = min(self.ready_bytes, size), self._lowest_guest()
+        if (length := guests - guests % mmap.PAGESIZE - _BLOBS - size) > 0:
+            self._memory.madvise(mmap.MADV_REMOVE, _BLOBS + size, length)
 
     def close(self) -> None:
         os.close(self.descriptor)
@@ -156,7 +186,23 @@ class Arena:
 
     def _free(self, digest: Digest) -> None:
         offset, size = self._index.extents.pop(digest)
-        self._index.free.setdefault(_capacity_for(size), []).append(offset)
+        sign = 1 if offset < self._index.end else -1
+        self._index.free.setdefault(sign * _capacity_for(size), []).append(offset)
+
+    def _lacking_bytes(self, capacities: Iterable[int]) -> int:
+        free = self._index.free
+        return sum(
+            abs(capacity) * max(0, count - len(free.get(capacity, ())))
+            for capacity, count in Counter(capacities).items()
+        )
+
+    def _lowest_guest(self) -> int:
+        if self._guests is None:
+            index, size = self._index, len(self._memory)
+            offsets = chain((offset for offset, _ in index.extents.values()), *index.free.values())
+            guests = (offset for offset in offsets if offset >= index.end)
+            self._guests = min(guests, default=size - size % mmap.PAGESIZE)
+        return self._guests
 
     def _commit(self) -> None:
         index = self._index

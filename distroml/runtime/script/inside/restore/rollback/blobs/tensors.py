@@ -6,7 +6,7 @@ import pickle
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any, Concatenate, NamedTuple, ParamSpec, TypeVar
+from typing import Any, Concatenate, Final, NamedTuple, ParamSpec, TypeVar
 
 import torch
 from torch import Tensor, nn
@@ -19,7 +19,7 @@ from distroml.runtime.script.inside.restore.rollback.blobs.buckets import Bucket
 from distroml.runtime.script.inside.restore.rollback.blobs.device import OwnDevice
 from distroml.runtime.script.inside.restore.rollback.blobs.weights import Table, Weights
 from distroml.runtime.script.inside.restore.rollback.plans import Digest
-from distroml.runtime.script.inside.state.capture import addresses, pickling, shards
+from distroml.runtime.script.inside.state.capture import addresses, pickling, scalers, shards
 from distroml.runtime.script.inside.state.capture.digests import digests_of
 from distroml.runtime.script.inside.state.capture.models import (
     ModelState,
@@ -34,10 +34,13 @@ from distroml.runtime.script.inside.state.capture.optimizers import (
 )
 from distroml.runtime.script.inside.state.capture.randomness import Randomness
 from distroml.runtime.script.inside.state.inventory import Inventory
+from distroml.runtime.training import torch_compat
 from distroml.runtime.training.state.values.stateful import parameters_of
 from distroml.runtime.training.state.values.variables.native import is_sharded, local_of
 
 _Find = Callable[[Digest], Tensor]
+LEFT_OUT: Final = b""
+"""Stands for the digest of a gradient that the script has dropped."""
 P = ParamSpec("P")
 T = TypeVar("T")
 
@@ -52,6 +55,10 @@ class Captured(NamedTuple):
     """The indices of those that need no gradient."""
     outline: Callable[[Sequence[Digest]], bytearray]
     """A function that returns the manifest, given the digests of the tensors."""
+    gradients: range = range(0)
+    """The indices of the gradients, if the manifest can do without them. It does if their digests are ``LEFT_OUT``."""
+    with_gradients: Sequence[Tensor] = ()
+    """The parameters that have those."""
 
 
 class _Outline(NamedTuple):
@@ -73,7 +80,7 @@ class _Outline(NamedTuple):
 
     @property
     def trained(self) -> set[Digest]:
-        return {blob for blob, *_ in self.tensors[: self.trained_count]}
+        return {blob for blob, *_ in self.tensors[: self.trained_count]} - {LEFT_OUT}
 
 
 def trained_blobs(outline: Tensor) -> set[Digest]:
@@ -165,6 +172,20 @@ class State:
         return {name: local_of(parameter) for name, parameter in parameters.items()}
 
     @_on_own_device
+    def trained_tensors(self) -> list[Tensor]:
+        """Return the tensors of the models and optimizers, which mostly make up a snapshot. It raises like ``capture``."""
+        apart, *_ = self._take_apart(self._read(), self._with_gradients())
+        apart.dumps([engine.state_dict() for engine in self._engines])
+        for tensor in apart.tensors:
+            pickling.check_storable(tensor)
+        return apart.tensors
+
+    def parameter_bytes(self) -> int:
+        """Return the size of this rank's part of the parameters."""
+        parameters = shards.own_parameters(ModelState(self._modules, self._optimizers))
+        return sum(local_of(parameter).nbytes for parameter in parameters.values())
+
+    @_on_own_device
     def capture(self, position: object = None) -> Captured:
         """Return the current state and ``position``, without copying the tensors.
 
@@ -173,17 +194,20 @@ class State:
         now = self._read()
         state = now.state
         self._layout = _layout_of(state.parameters)
-        apart, models, gradients, optimizers = self._take_apart(now)
+        owners = self._with_gradients()
+        apart, models, gradients, optimizers, indices = self._take_apart(now, owners)
         trained_count = len(apart.tensors)
-        others = apart.dumps(self._other_parts(state))
+        with scalers.for_pickle():
+            others = apart.dumps(self._other_parts(state))
         for tensor in apart.tensors:
             pickling.check_storable(tensor)
+        roots = addresses.trained_roots(owners, self._optimizers)
         outline = _Outline(
             pickling.dumps(position),
             [buckets.state_dict() for buckets in self._buckets],
             [(b"", tensor.dtype, tuple(tensor.shape)) for tensor in apart.tensors],
             [*state.parameters],
-            self._originals.replaced(self._roots() | {addresses.BUFFERS: state.buffers}),
+            self._originals.replaced(roots | {addresses.BUFFERS: state.buffers}),
             models,
             gradients,
             optimizers,
@@ -191,22 +215,27 @@ class State:
             trained_count,
         )
         parameters = (
-            parameter for module in self._modules.values() for parameter in module.parameters()
+            parameter
+            for module in state.modules.values()
+            for parameter in torch_compat.parameter_table(module).values()
         )
         constant = {
             local_of(parameter).data_ptr()
             for parameter in parameters
-            if not parameter.requires_grad
+            if parameter is not None and not parameter.requires_grad
         }
         frozen = {at for at, tensor in enumerate(apart.tensors) if tensor.data_ptr() in constant}
         sources = [*range(len(state.parameters)), *map(apart.number_of, now.other_sources())]
         forms = self._layout, [outline.tensors[at] for at in sources]
         table = self._table.of(now, [apart.tensors[at] for at in sources], forms)
-        encode = partial(_encoded, outline, table, sources)
-        return Captured(apart.tensors, len(state.parameters), frozen, encode)
+        count, owners = len(owners), [owner for owner in owners if owner.grad is not None]
+        if len(owners) != len(indices) or not apart.repeated.isdisjoint(indices):
+            indices, owners = range(0), []  # some other part of the state has one of them
+        encode = partial(_encoded, outline, table, sources, count)
+        return Captured(apart.tensors, len(state.parameters), frozen, encode, indices, owners)
 
     @_on_own_device
-    def restore(self, digest: Digest, find: _Find) -> None:
+    def restore(self, digest: Digest, find: _Find, copy: pickling.Copy = Tensor.copy_) -> None:
         """Load the state whose manifest has ``digest`` into the script's objects. ``find`` returns blobs by digest.
 
         It raises like ``capture``, and may then leave the objects partly restored.
@@ -219,12 +248,12 @@ class State:
             for blob, dtype, shape in outline.tensors
         ]
         state = self._read().state
-        apart = pickling.Apart(stored, _meshes_of(state))
+        apart = pickling.Apart(stored, _meshes_of(state), copy=copy)
         with self._originals.kept(self._roots, outline.replaced) as targets:
             # First, since it has collectives, and what follows may fail on one rank alone.
             for wrapper, order in zip(self._buckets, outline.buckets, strict=True):
                 wrapper.load_state_dict(order)
-            self._restore_trained(state, outline, apart, targets.unshared)
+            self._restore_trained(state, outline, apart, targets.unshared, copy)
         self._check_restored(outline.trained)
         self._restore_others(state, apart.loads(outline.others), set(outline.replaced))
 
@@ -234,13 +263,14 @@ class State:
         outline: _Outline,
         apart: pickling.Apart,
         targets: Mapping[addresses.Place, Tensor],
+        copy: pickling.Copy,
     ) -> None:
         extras, groups = apart.loads(outline.models)
         check_same_names("model", extras, self._modules)
         for name, module in self._modules.items():
             if extras[name]:
                 module.load_state_dict(extras[name], strict=False)
-        state.restore_parameters(dict(zip(outline.parameters, apart.tensors, strict=False)))
+        state.restore_parameters(dict(zip(outline.parameters, apart.tensors, strict=False)), copy)
         self._regroup(state, groups)
         gradients = apart.loads_into(outline.gradients, addresses.GRADIENTS, targets)
         for parameter, gradient in zip(self._with_gradients(), gradients, strict=True):
@@ -264,15 +294,15 @@ class State:
         state.parameters = shards.own_parameters(state)
         return Weights(state, dicts)
 
-    def _take_apart(self, now: Weights) -> tuple[pickling.Apart, bytes, bytes, bytes]:
-        """Return the tensors of the models, gradients and optimizers, and one pickle each for their remaining state."""
+    def _take_apart(
+        self, now: Weights, owners: Sequence[Tensor]
+    ) -> tuple[pickling.Apart, bytes, bytes, bytes, range]:
+        """Return the tensors of the models, gradients and optimizers, a pickle of each, and the gradients' indices."""
         apart = pickling.Apart([*now.parameters], _meshes_of(now.state))
-        return (
-            apart,
-            apart.dumps((now.extras, self._groups(now.state))),
-            apart.dumps([parameter.grad for parameter in self._with_gradients()]),
-            apart.dumps(states_of(self._optimizers)),
-        )
+        models, first = apart.dumps((now.extras, self._groups(now.state))), len(apart.tensors)
+        gradients = apart.dumps([parameter.grad for parameter in owners])
+        indices = range(first, len(apart.tensors))
+        return apart, models, gradients, apart.dumps(states_of(self._optimizers)), indices
 
     def _groups(self, state: ModelState) -> list[list[list[str | None]]]:
         """Return the names of the parameters in each group of each optimizer."""
@@ -303,7 +333,7 @@ class State:
 
         This catches a ``load_state_dict`` that ignores or changes its input.
         """
-        apart, *_ = self._take_apart(self._read())
+        apart, *_ = self._take_apart(self._read(), self._with_gradients())
         if set(digests_of(apart.tensors)) != expected:
             raise DistroMLError("its models and optimizers did not take their state back unchanged")
 
@@ -335,10 +365,19 @@ class State:
 
 
 def _encoded(
-    outline: _Outline, table: bytes, sources: Sequence[int], digests: Sequence[Digest]
+    outline: _Outline,
+    table: bytes,
+    sources: Sequence[int],
+    gradient_count: int,
+    digests: Sequence[Digest],
 ) -> bytearray:
     """Return the outline's blob: its pickle, and behind it the table for an export, which unpickling ignores."""
-    tensors = [(digest, *form[1:]) for digest, form in zip(digests, outline.tensors, strict=True)]
+    tensors = [
+        (digest, dtype, (0,) if digest == LEFT_OUT else shape)
+        for digest, (_, dtype, shape) in zip(digests, outline.tensors, strict=True)
+    ]
+    if LEFT_OUT in digests:
+        outline = outline._replace(gradients=pickling.dumps([None] * gradient_count))
     blob = bytearray(pickle.dumps((*outline._replace(tensors=tensors),)))
     weights.append(blob, table, [digests[at] for at in sources])
     return blob

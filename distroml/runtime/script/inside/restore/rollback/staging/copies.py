@@ -2,23 +2,26 @@
 
 A tensor's digest is taken in the script's own stream at the snapshot, so it always names the right contents. The copy
 of a **late** tensor may last until the next update. The script's stream waits for all other copies at once. A late
-tensor is summed again after its copy, which shows whether the script has changed it meanwhile.
+copy is summed too, which shows whether the script has changed its tensor meanwhile.
 """
 
 from __future__ import annotations
 
 import threading
 import time
+from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
-from typing import Final
+from typing import Any, Final
 
 import torch
 from torch import Tensor
 
-from distroml.runtime.script.inside.restore.rollback.arenas.arena import Arena
+from distroml.runtime.script.inside.injected.hooks.table import MEMORY
 from distroml.runtime.script.inside.restore.rollback.plans import Digest
 from distroml.runtime.script.inside.restore.rollback.staging.digests import Digests
+from distroml.runtime.script.inside.restore.rollback.staging.late import LateCopies
 from distroml.runtime.script.inside.restore.rollback.staging.pinning import Pinning
+from distroml.runtime.script.inside.restore.rollback.staging.preparation import Preparation
 from distroml.runtime.script.inside.restore.rollback.staging.streams import (
     Events,
     SideStreams,
@@ -29,9 +32,12 @@ from distroml.runtime.script.inside.restore.rollback.staging.streams import (
     queue_behind,
 )
 from distroml.runtime.script.inside.restore.rollback.staging.trial import Trial
+from distroml.runtime.training import torch_compat
 from distroml.runtime.training.state.values.tensor_bytes import flat_bytes
 
 POLL_S: Final = 0.002
+FEEDING_S: Final = 0.0005
+"""The pause between two looks at the late copies. A batch takes about a millisecond."""
 _CHECKED: Final = (torch.float32, torch.bfloat16, torch.float16, torch.float64)
 
 
@@ -41,8 +47,9 @@ class Copies:
     For each snapshot, the script's thread calls ``begin`` and ``start``, and then another thread calls ``wait``.
     """
 
-    def __init__(self, arena: Arena) -> None:
-        self._streams, self._pinning = SideStreams(), Pinning(arena)
+    def __init__(self, pinning: Pinning) -> None:
+        self._streams, self._pinning = SideStreams(), pinning
+        self.preparation = Preparation(pinning)
         self.digests, self._checks, self._tried = (Digests(self._streams) for _ in range(3))
         self._counts, self._device_count = Digests(self._streams, is_quiet=True), 0
         self.stalled_s = 0.0
@@ -53,10 +60,12 @@ class Copies:
         self._checked: list[int] = []
         self._began: Events = {}
         self._done: Events = {}
-        self._is_awaited = True
+        self._queueing: LateCopies | None = None
+        """The late copies, until the script's streams wait for them."""
+        self._unhook: Callable[[], None] = lambda: None
         self._stalls: list[tuple[Events, Events]] = []
         self._polling = threading.Lock()
-        before_captures(self._finish)
+        before_captures(self.finish)
 
     @property
     def uses_devices(self) -> bool:
@@ -67,7 +76,9 @@ class Copies:
         self._late = self._trial = None
 
     def begin(self, tensors: Sequence[Tensor], weights: Sequence[Tensor] = ()) -> None:
-        """Start the digests of a snapshot's tensors, and the search for NaN and infinity in the trained ones."""
+        """Start the digests of a snapshot's tensors, and the search for NaN and infinity in the ``weights`` among them."""
+        self._flush()
+        self.preparation.may_call_devices = True
         self.stalled_s = sum(
             max(began[device].elapsed_time(ended[device]) for device in began) / 1000
             for began, ended in self._stalls
@@ -79,10 +90,17 @@ class Copies:
         self._streams.add(tensors)
         self._streams.before_reading(tensors)
         self._began = self._streams.mark()
-        counts = _count_not_finite(weights)
+        self.digests.lay_out(tensors)
+        checked, sums = {*map(id, weights)}, defaultdict[torch.device, list[Tensor]](list)
+        for slot, tensor in enumerate(tensors):
+            self.digests.add(slot, tensor)
+            if id(tensor) in checked and tensor.dtype in _CHECKED:  # while it is in the cache
+                wide = torch.float32 if tensor.dtype == torch.float16 else None
+                sums[tensor.device].append(tensor.detach().sum(dtype=wide))
+        counts = [torch.stack(found).isfinite().logical_not().sum() for found in sums.values()]
         self._counts.start(counts)  # first, so that they have arrived when the digests have
         self._device_count = len(counts)
-        self.digests.start(tensors)
+        self.digests.fetch()
 
     def not_finite(self) -> int:
         """Return the number of weights with NaN or infinity, once the digests are ready."""
@@ -102,52 +120,55 @@ class Copies:
         self, tensors: Sequence[Tensor], extents: Mapping[int, Tensor], *, may_be_late: bool
     ) -> None:
         """Copy the tensors of some slots into their ``extents``: those on the host now, and the others in a while."""
-        pinned_end = self._pinning.end
-        pinned = {
-            slot
-            for slot, extent in extents.items()
-            if has_streams(tensors[slot]) and self._pinning.covers(extent, tensors[slot].device)
-        }
+        pinning, pinned_bytes = self._pinning, self._pinning.size
+        on_device = [slot for slot in extents if has_streams(tensors[slot])]
+        if not all(pinning.covers(extents[slot]) for slot in on_device):
+            pinning.extend(pinning.arena.own_bytes, tensors[on_device[0]].device)
+        pinned = {slot for slot in on_device if pinning.covers(extents[slot])}
         late = pinned.intersection(self._late or ()) if may_be_late else set()
-        self._checked = sorted(late)
-
-        def copy(slot: int) -> None:
-            extents[slot].copy_(flat_bytes(tensors[slot].detach()), non_blocking=slot in pinned)
-
+        self._checked = sorted(slot for slot in late if tensors[slot].is_contiguous())
+        pairs = {slot: (tensors[slot], extents[slot]) for slot in self._checked}
+        queueing = None
         with self._streams.current():
-            for slot in extents.keys() - late:
-                copy(slot)
-            early = self._streams.mark()
-        queue_behind(early)
-        if self._pinning.end == pinned_end:  # pinning takes long, and does not recur
-            self._stalls.append((self._began, self._streams.mark()))
-        with self._streams.current():
-            for slot in self._checked:
-                copy(slot)
-                tensors[slot].record_stream(self._streams.by_device[tensors[slot].device])
             try:
-                self._checks.start([tensors[slot] for slot in self._checked])
+                if pairs:
+                    queueing = LateCopies(pairs, pinning.parts, self._streams, self._checks)
             except torch.OutOfMemoryError:
                 self._checked = []
-                self._checks.start([])
-            self._done, self._is_awaited = self._streams.mark(), not late
-        if not self._checked:
-            self.join()
+            early = extents.keys() - self._checked
+            for slot in early:
+                extent, data = extents[slot], flat_bytes(tensors[slot].detach())
+                if not pinning.size:
+                    extent.copy_(data)
+                    continue
+                for part in pinning.parts(extent):
+                    extent[part].copy_(data[part], non_blocking=slot in pinned)
+            self._done = self._streams.mark()
+        if early:
+            queue_behind(self._done)
+        if pinning.size == pinned_bytes:  # pinning takes long, and does not recur
+            self._stalls.append((self._began, self._streams.mark()))
+        if queueing is not None:
+            self._queueing = queueing
+            self._unhook = self._hook_resizes(queueing)
 
     def wait(self, check: Callable[[], None]) -> None:
-        """Wait until the copies and the digests have arrived, and call ``check`` meanwhile."""
+        """Queue the late copies, and wait until all copies and digests have arrived. Call ``check`` meanwhile."""
         while True:
             with self._polling:
                 for device in self._done:
                     torch.accelerator.set_device_index(device.index)  # or this thread opens GPU 0
-                if have_passed(self._done):
+                if (queueing := self._queueing) is not None:
+                    queueing.advance()
+                done = self._done if queueing is None else queueing.done
+                if done is not None and have_passed(done):
                     return
             check()
-            time.sleep(POLL_S)
+            time.sleep(FEEDING_S if done is None else POLL_S)
 
     def torn(self, digests: Sequence[Digest]) -> set[int]:
         """Return the slots that changed before their copy had ended. After one such slot, none is late again."""
-        found = zip(self._checked, self._checks.result(), strict=True)
+        found = zip(self._checked, self._checks.result() if self._checked else (), strict=True)
         torn = {slot for slot, digest in found if digest != digests[slot]}
         if torn:
             self._late = set()
@@ -167,28 +188,38 @@ class Copies:
 
     def join(self) -> None:
         """Make the script's streams wait for the late copies, unless they already do."""
-        if not self._is_awaited:
-            self._is_awaited, began = True, self._streams.mark()
+        if self._queueing is not None:
+            began = self._streams.mark()
+            self._flush()
             queue_behind(self._done)
             self._stalls.append((began, self._streams.mark()))
 
-    def release(self) -> None:
-        """Wait for the copies, and unpin the arena."""
-        self._finish()
-        self._pinning.release()
-
-    def _finish(self) -> None:
+    def finish(self) -> None:
+        """Wait for the copies, and make no more calls of the devices from other threads."""
+        self.preparation.may_call_devices = False
+        self.preparation.stop()
+        self._flush()
         with self._polling:
             for event in self._done.values():
                 event.synchronize()
-            self._done, self._is_awaited = {}, True
+            self._done = {}
 
+    def _flush(self) -> None:
+        """Queue the remaining late copies on this thread."""
+        with self._polling:
+            self._unhook()
+            if self._queueing is not None:
+                self._done, self._queueing = self._queueing.flush(), None
 
-def _count_not_finite(weights: Sequence[Tensor]) -> list[Tensor]:
-    """Return for each device how many of its ``weights`` have a sum that is not finite, without waiting for it."""
-    sums: dict[torch.device, list[Tensor]] = {}
-    for weight in weights:
-        if weight.dtype in _CHECKED:
-            wide = torch.float32 if weight.dtype == torch.float16 else None
-            sums.setdefault(weight.device, []).append(weight.detach().sum(dtype=wide))
-    return [torch.stack(found).isfinite().logical_not().sum() for found in sums.values()]
+    def _hook_resizes(self, queueing: LateCopies) -> Callable[[], None]:
+        """Have the copies queued before the script takes a tensor's memory away, as offloading does."""
+        resize = torch.UntypedStorage.resize_
+
+        def resize_(storage: torch.UntypedStorage, *arguments: Any) -> Any:
+            if queueing.reads(storage):
+                with self._polling:
+                    queueing.flush()
+            return resize(storage, *arguments)
+
+        torch_compat.hide_from_dynamo(resize_)
+        return MEMORY.replace(torch.UntypedStorage, "resize_", resize_)

@@ -51,23 +51,25 @@ class SideStreams:
             stream.synchronize()
 
     @contextmanager
-    def current(self) -> Iterator[None]:
-        """Queue the block's work on the side streams, after all that the script has queued."""
+    def current(self, *, waits: bool = True) -> Iterator[None]:
+        """Queue the block's work on the side streams. If it ``waits``, that follows all that the script has queued."""
         with ExitStack() as stack:
             for device, stream in self.by_device.items():
                 stack.enter_context(torch.accelerator.device_index(device.index))
-                stream.wait_stream(_current_stream(device))
+                if waits:
+                    stream.wait_stream(_current_stream(device))
                 stack.enter_context(torch.get_device_module(device).stream(stream))
             yield
 
     def mark(self) -> Events:
         """Record an event on each device's current stream."""
-        return {
-            device: _current_stream(device).record_event(
-                torch.get_device_module(device).Event(enable_timing=True)
-            )
-            for device in self.by_device
-        }
+        return {device: event_now(device) for device in self.by_device}
+
+
+def event_now(device: torch.device) -> torch.Event:
+    """Record an event on a device's current stream."""
+    event = torch.get_device_module(device).Event(enable_timing=True)
+    return _current_stream(device).record_event(event)
 
 
 def queue_behind(events: Events) -> None:
