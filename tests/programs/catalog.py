@@ -197,4 +197,4 @@ SHARDED = {
     "lightning-fsdp1": _lightning("sharded_demos.FSDPOnCPU"),
     "torchtitan": _sharded(Program(_TORCHTITAN, samples.write_texts), needs_packages=True),
 }
-"""These restart all ranks from memory."""
+"""These take all ranks back to a memory snapshot."""

@@ -100,6 +100,17 @@ async def under_torchrun(program: Program, folder: Path) -> Digests:
     return await kept(file_for("program", *inputs), compute)
 
 
+def with_holds(program: Program, folder: Path, holds: dict[int, int]) -> dict[str, str]:
+    """Make the program's folder ``code``, and return its variables.
+
+    ``holds`` has the step after which the first process of a rank waits to be killed.
+    """
+    variables = _prepare(program, folder / "code")
+    for rank, step in holds.items():
+        (folder / f"{rank}-{step}").touch()
+    return _with_path(variables, HERE / "probe") | {"HOLDS": str(folder)} if holds else variables
+
+
 class Job:
     """A program as a job that recovers in place, with each rank on a node of its own."""
 
@@ -107,12 +118,8 @@ class Job:
         self.cluster, self.client, self._folder, self.id = cluster, client, folder, ""
 
     async def submit(self, program: Program, holds: dict[int, int], **more: str) -> None:
-        """Start the job. ``holds`` has the step after which the first process of a rank waits to be killed."""
-        variables = _prepare(program, code := self._folder / "code") | more
-        if holds:
-            variables = _with_path(variables, HERE / "probe") | {"HOLDS": str(self._folder)}
-        for rank, step in holds.items():
-            (self._folder / f"{rank}-{step}").touch()
+        """Start the job, as ``with_holds`` prepares it."""
+        variables, code = with_holds(program, self._folder, holds) | more, self._folder / "code"
         words = program.arguments(nodes=RANKS, ranks_per_node=1)
         spec = {
             "script": shlex.join(words if program.own_launcher else ["python", *words]),

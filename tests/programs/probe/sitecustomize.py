@@ -20,7 +20,7 @@ def watch(optimizers):
         if "DISTROML_SNAPSHOT_EVERY" in os.environ:  # such programs have optimizers in optimizers
             step = (rank.current.own_count or int)() + 1
         path = os.path.join(os.environ["HOLDS"], f"{os.environ['RANK']}-{step}")
-        if os.path.exists(path):
+        if os.path.exists(path) and not rank.current.is_dry:
             os.rename(path, f"{path}.{os.getpid()}")
             threading.Event().wait()
 

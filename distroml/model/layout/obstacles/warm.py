@@ -100,7 +100,16 @@ class NotWarm:
         when="Native code or another program contacts a service, sends a signal or has another effect.",
     )
     ROLLS_BACK = Entry(
-        "{cause}, so all of its ranks restart after a failure", when="A framework shards its model."
+        "{cause}, so all of its ranks restart after a failure",
+        when="A sharded framework cannot go back in its process, as with DeepSpeed, FSDP1 or a pipeline.",
+    )
+    EARLY_GROUP = Entry(
+        "it makes its process group before its framework says that the model is sharded",
+        "leave init_process_group to the framework, or create the TrainingArguments first",
+    )
+    UNKNOWN_CLASS = Entry(
+        "it uses {name}, which may keep something of a discarded step",
+        when="A sharded framework has a callback, logger, profiler or class of weights that DistroML does not know.",
     )
     ONE_WAY_LOOP = Entry("{loop} cannot go back to an earlier item")
     ABORTS_GROUP = Entry("it aborts a process group")

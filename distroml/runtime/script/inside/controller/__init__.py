@@ -8,14 +8,14 @@ its rollback from ``begin_loop``. A framework calls ``recovery``, which is what 
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, NoReturn, Protocol, TypeVar
 
 from msgspec.structs import replace
 
 from distroml.model.layout.obstacles import NoReplay, NotWarm, Obstacle
 from distroml.model.layout.script_plan import Front, Observed, Restore, plan_of
-from distroml.runtime.script.inside import log, rehearsal
+from distroml.runtime.script.inside import log
 from distroml.runtime.script.inside.controller import resuming
 from distroml.runtime.script.inside.controller.replay import ReplayWithSnapshots
 from distroml.runtime.script.inside.controller.resuming import OwnSave
@@ -42,7 +42,7 @@ class Recovery(Protocol):
     """A way of restoring, as a framework's front calls it. All calls are harmless if the plan is a restart."""
 
     keeps_survivors: bool
-    """Whether it replays. Otherwise a failure restarts all ranks from a memory snapshot."""
+    """Whether it replays. Otherwise a failure takes all ranks back to a memory snapshot."""
 
     @property
     def is_between_steps(self) -> bool:
@@ -140,12 +140,39 @@ def observe_framework(name: str, own_save: OwnSave = int, *, may_be_marked: bool
     _observe(front=Front.FRAMEWORK, name=name)
 
 
-def observe_sharding(name: str) -> None:
+def observe_sharding(name: str, *, can_go_back: bool = False) -> None:
     """Announce that a framework shards its model with ``name``, such as "FSDP". All ranks call this before their first step.
 
-    If it is called before ``init_process_group``, torch's own process groups are used.
+    If it is called before ``init_process_group``, torch's own process groups are used. They become
+    detachable if the framework ``can_go_back``, which means that its front will use ``run_loop``.
     """
     _observe(front=Front.FRAMEWORK, sharding=name)
+    if can_go_back and isinstance(recovery, Rollback):
+        recovery.expect_loop()
+
+
+def run_loop(
+    first: Callable[[], T], again: Callable[[ResumePoint], T], obstacle: Obstacle | None = None
+) -> T:
+    """Run a framework's loop, or a part of it with step boundaries, such that its process can go back to a snapshot.
+
+    After a failure, ``step_boundary`` and ``end_of_training`` leave the loop by an exception that ends here.
+
+    Args:
+        first: runs the loop.
+        again: runs it once more without the framework's setup, and steers it to the given point.
+        obstacle: why the framework could not go back, so that all ranks must restart.
+    """
+    return recovery.run_loop(first, again, obstacle) if isinstance(recovery, Rollback) else first()
+
+
+def leave_if_discarded() -> None:
+    """Leave the loop of ``run_loop`` now if its step is discarded, so that no evaluation or save delays the recovery.
+
+    No pass of the model may be under way.
+    """
+    if isinstance(recovery, Rollback):
+        recovery.leave_if_discarded()
 
 
 def begin_loop(
@@ -185,8 +212,7 @@ def _observe(**facts: Any) -> None:
             recovery.leave(NoReplay.MARKED_LOOP(cause=plan.reason))
     elif plan.restore is Restore.ROLLBACK and recovery.keeps_survivors:
         if log.rank().begins_loop():
-            recovery = Rollback(lambda: _own_save())
-            rehearsal.withdraw(NotWarm.ROLLS_BACK(cause=plan.reason))
+            recovery = Rollback(lambda: _own_save(), NotWarm.ROLLS_BACK(cause=plan.reason))
         session.fall_back(NoReplay.NO_REPLICA(cause=plan.reason))
     elif plan.takes_snapshots and recovery is session:
         recovery = ReplayWithSnapshots(lambda: _own_save())
@@ -204,11 +230,13 @@ def fall_back(obstacle: Obstacle) -> None:
 
 def is_resuming() -> bool:
     """Return whether this process is on its way to a ``resume_point``, without ending a rehearsal."""
+    if isinstance(recovery, Rollback) and recovery.is_rehearsing:
+        return True
     return is_rehearsing() or recovery.resume_point() is not None
 
 
 def is_rehearsing() -> bool:
-    """Return whether this is a standby process that runs the script's setup before any rank is lost."""
+    """Return whether this is a standby process that runs the script's setup for a replay, before any rank is lost."""
     return session.is_rehearsing
 
 

@@ -197,6 +197,11 @@ class Program:
         """Whether the script has come to a marked loop, or to ``distroml.steps``."""
         return self.observed.front is Front.LOOP
 
+    @property
+    def rolls_back(self) -> bool:
+        """Whether all ranks go back to a snapshot after a failure, as those of a marked loop or a sharded framework do."""
+        return self.has_loop or bool(self.observed.sharding)
+
     def file(self, name: str) -> Path:
         return self.generation_lock.directory / name
 

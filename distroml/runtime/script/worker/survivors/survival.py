@@ -133,7 +133,7 @@ class Survival:
         fallback = why_not_in_place(
             self._progress, has_attached=self._relay.was_used, has_ended=has_ended
         )
-        self._manager.has_fallen_back = bool(fallback) or program.has_loop
+        self._manager.has_fallen_back = bool(fallback) or program.rolls_back
         return fallback or program.risk
 
     def _compare_code(self) -> Obstacle | None:

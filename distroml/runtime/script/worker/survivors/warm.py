@@ -172,13 +172,13 @@ class WarmRecovery:
         return program.launch == self._manager.launch_of(join)
 
     def _has_warm_standby(self, join: Join) -> bool:
-        """Return whether a process has rehearsed a loop. One that has rehearsed a framework can only join survivors."""
+        """Return whether a process has rehearsed for a rollback. One that has rehearsed for a replay can only join survivors."""
         rehearsal = self._manager.standby.rehearsal
         program = rehearsal.program
         return (
             program is not None
             and rehearsal.is_warm(self._manager.launch_of(join))
-            and program.has_loop
+            and program.rolls_back
         )
 
     def _await_boundary(self, check: Callable[[], None]) -> bool:

@@ -8,7 +8,8 @@ A new framework needs a row in ``installing.FRONTS``, and a folder whose ``insta
 3. calls ``controller.recovery.step_boundary`` before each step, and ``end_of_training`` after the last;
 4. skips ahead to the step and position that ``controller.recovery.steer`` returns, if it returns any;
 5. calls ``before_save`` before a checkpoint, or ``check_for_saves`` before each boundary if the script saves by itself;
-6. passes each choice that depends on existing files through ``decide``.
+6. passes each choice that depends on existing files through ``decide``;
+7. runs a sharded loop through ``controller.run_loop``, if it can enter that again without the framework's setup.
 
 A loader's position is part of the inventory, and ``state.loaders`` tracks it. Hooks belong to the feature ``IN_PLACE``, and
 each is listed in ``injected.hooks.table``.

@@ -196,11 +196,12 @@ IN_PLACE = _feature(
         Trainer._prepare_for_training Trainer._run_epoch Trainer.get_batch_samples Trainer.evaluation_loop
         Trainer._load_rng_state Trainer._load_best_model Trainer._finalize_training Trainer._save* TrainerState.save_to_json
         *rotate_checkpoints transformers.trainer.skip_first_batches CallbackHandler.on_train_begin
-        CallbackHandler.on_epoch_begin CallbackHandler.on_train_end
+        CallbackHandler.on_epoch_begin CallbackHandler.on_prediction_step CallbackHandler.on_train_end
 
         Trainer.__init__ Trainer._run Trainer._run_sanity_check Trainer._Trainer__setup_profiler *Trainer.save_checkpoint
         *.trainer.call._call_setup_hook _CheckpointConnector.resume_start
         _CheckpointConnector._restore_modules_and_callbacks _FitLoop.setup_data _FitLoop.on_advance_start _FitLoop.on_run_end
+        _FitLoop.run _FitLoop.on_run_start _EvaluationLoop._evaluation_step
         _EvaluationLoop.setup_data _TrainingEpochLoop.advance _DataFetcher.__iter__ ModelCheckpoint.file_exists
         _ExperimentWriter._check_log_dir_exists _ExperimentWriter._rewrite_with_new_header _ExperimentWriter.save
         *Parser.save *Callback.setup *Strategy.broadcast Fabric.__init__
@@ -209,7 +210,7 @@ IN_PLACE = _feature(
         DataLoaderDispatcher.__iter__
 
         torchtitan.distributed.utils.init_distributed *Trainer.train *Trainer.should_continue_training
-        *Trainer.batch_generator CheckpointManager.load
+        *Trainer.batch_generator CheckpointManager.load CheckpointManager.save *Validator.validate
     """,
 )
 DRILL = _feature(

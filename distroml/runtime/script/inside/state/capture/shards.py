@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from contextlib import suppress
 from math import prod
 from typing import Any, Final, NamedTuple
 
@@ -42,6 +43,17 @@ class FlatShard(NamedTuple):
 def state_dict_of(model: nn.Module) -> dict[str, Any]:
     """Return a model's ``state_dict``, or nothing if that would gather the shards of all ranks."""
     return {} if is_hidden(model) else dict(model.state_dict())
+
+
+def forget_passes(model: nn.Module) -> None:
+    """Make FSDP2 forget the forward passes since its last backward pass, if this torch can.
+
+    It prefetches by their order, so a rank that has evaluated would gather other weights than one that has not.
+    """
+    for module in model.modules():
+        if reset := getattr(type(module), "reset_iter_state", None):
+            with suppress(RuntimeError, AttributeError):  # it is no root, or has made no pass
+                reset(module)
 
 
 def is_hidden(model: nn.Module) -> bool:

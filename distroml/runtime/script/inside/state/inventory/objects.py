@@ -112,7 +112,7 @@ class ScriptObjects:
 
     def note_use(self) -> None:
         """Make the next restoration undo what this process's steps have done."""
-        self.variables.is_used = True
+        self.variables.note_use()
 
     def summary(self) -> str:
         """Return what snapshots contain, for the log."""

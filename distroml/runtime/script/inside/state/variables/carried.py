@@ -121,6 +121,10 @@ class Variables:
         """Rescan, treating the new objects under ``root`` as setup that a replacement process repeats by itself."""
         self._scan(lambda path: "setup" if path[0] == root else self._origin(path))
 
+    def note_use(self) -> None:
+        """Make the next restoration undo what this process's steps have done."""
+        self.is_used = True
+
     def scan(self, *, is_thorough: bool) -> Changes:
         """Scan the variables for the next ``state_dict``, and return the changes that were detected late.
 

@@ -5,10 +5,20 @@ from __future__ import annotations
 from typing import Any
 
 from distroml.model.layout.obstacles import Obstacle, Unsupported
+from distroml.runtime.script.inside.fronts.frameworks.shared.callbacks import why_unknown
 from distroml.runtime.script.inside.state.loaders.tracking import why_not_trackable
 
 _SHARDED = ("FSDPStrategy", "ModelParallelStrategy", "DeepSpeedStrategy")
 _TUNERS = frozenset(("BatchSizeFinder", "LearningRateFinder"))
+_KNOWN_CALLBACKS = (
+    *("callbacks.callback", "callbacks.checkpoint", "callbacks.model_checkpoint", "cli"),
+    *("callbacks.early_stopping", "callbacks.lr_monitor", "callbacks.timer", "callbacks.progress"),
+    *("callbacks.model_summary", "callbacks.rich_model_summary", "callbacks.device_stats_monitor"),
+    *("callbacks.gradient_accumulation_scheduler", "callbacks.on_exception_checkpoint"),
+    *("loggers.logger", "loggers.csv_logs", "loggers.tensorboard"),
+    *("profilers.profiler", "profilers.base", "profilers.simple"),
+)
+"""The modules of Lightning whose classes can go back to an earlier step."""
 
 
 def why_not_trainer(trainer: Any) -> Obstacle | None:
@@ -28,6 +38,13 @@ def why_not_trainer(trainer: Any) -> Obstacle | None:
         if any(is_a(callback, name) for name in _TUNERS):
             return Unsupported.TUNER(callback=type(callback).__name__)
     return None
+
+
+def why_not_back(trainer: Any) -> Obstacle | None:
+    """Return why a sharded ``fit`` could not go back to an earlier step in its process, or None."""
+    packages = ("lightning.pytorch", "lightning.fabric", "pytorch_lightning", "lightning_fabric")
+    known = (f"{package}.{module}." for package in packages for module in _KNOWN_CALLBACKS)
+    return why_unknown((*trainer.callbacks, *trainer.loggers, trainer.profiler), (*known,))
 
 
 def sharding_of(trainer: Any) -> str | None:

@@ -39,6 +39,8 @@ class Data:
 
         The RNG states matter because ``train_dataloader()`` may draw a random split.
         """
+        self.is_used = False
+        """Whether this process goes back to a snapshot. Making a loader takes all ranks, so all then make theirs anew."""
         self._taken_over: Any = None
         self._batches: list[Batches] = []
         self._persistent = PersistentLoaders()
@@ -102,6 +104,9 @@ class Data:
         """Recreate the loaders of the lost process. This changes the global RNG states."""
         progress, stage = self._trainer.fit_loop.epoch_progress.current, self._trainer.state.stage
         epoch, fetcher = progress.completed, self._trainer.fit_loop._data_fetcher
+        for name in [*self._makings] if self.is_used else ():
+            del self._makings[name]
+            self.loops[name]._combined_loader = None
         for name, conditions in state["makings"].items():
             if name not in self._makings or self._makings[name].digest != conditions.digest:
                 progress.completed, generators, states = pickling.loads(conditions.parts[0])

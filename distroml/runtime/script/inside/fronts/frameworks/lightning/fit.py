@@ -2,13 +2,13 @@
 
 A newcomer runs the normal setup, skips the sanity check, and starts the epoch of its resume point with that epoch's
 hooks. To Lightning this looks like a first start, because its own resume logic repeats or drops batches and
-validations.
+validations. A sharded process that goes back to a snapshot resets its progress, and then does the same.
 """
 
 from __future__ import annotations
 
 import sys
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -17,13 +17,17 @@ from distroml.runtime.script.inside import controller
 from distroml.runtime.script.inside.fronts.frameworks.lightning.checkpoints import step_of
 from distroml.runtime.script.inside.fronts.frameworks.lightning.coverage import (
     sharding_of,
+    why_not_back,
     why_not_trainer,
 )
 from distroml.runtime.script.inside.fronts.frameworks.lightning.loggers import agree_on_folders
 from distroml.runtime.script.inside.fronts.frameworks.lightning.state import FitState
 from distroml.runtime.script.inside.fronts.frameworks.shared.gradients import LeftGradients
 from distroml.runtime.script.inside.fronts.frameworks.shared.hooking import Call, Hook
-from distroml.runtime.script.inside.fronts.frameworks.shared.saves import held_back
+from distroml.runtime.script.inside.fronts.frameworks.shared.saves import (
+    held_back,
+    unless_discarded,
+)
 from distroml.runtime.script.inside.probing import Need
 
 
@@ -48,6 +52,9 @@ def hooks(package: str) -> dict[Need, Hook]:
         Need(f"{loops}.fit_loop:_FitLoop.setup_data"): fit.set_up_data,
         Need(f"{loops}.evaluation_loop:_EvaluationLoop.setup_data"): fit.set_up_data,
         Need(f"{loops}.fetchers:_DataFetcher.__iter__"): fit.iterate,
+        Need(f"{loops}.fit_loop:_FitLoop.run"): fit.run_epochs,
+        Need(f"{loops}.fit_loop:_FitLoop.on_run_start"): fit.begin,
+        Need(f"{loops}.evaluation_loop:_EvaluationLoop._evaluation_step"): fit.evaluate,
         Need(f"{loops}.fit_loop:_FitLoop.on_advance_start"): fit.begin_epoch,
         Need(f"{epoch_loop}.advance"): fit.advance,
         Need(f"{trainer}.save_checkpoint"): fit.save,
@@ -60,7 +67,7 @@ class _Fit:
 
     def __init__(self, package: str) -> None:
         self._package = package
-        self._has_begun = False
+        self._has_begun = self._has_gone_back = False
         self._own: FitState | None = None
         """The rank-specific state, set while ``fit`` is running with recovery enabled."""
         self._state: controller.Inventory | None = None
@@ -77,13 +84,13 @@ class _Fit:
         elif is_covered and (obstacle := why_not_trainer(trainer)):
             controller.fall_back(obstacle)
         elif strategy := sharding_of(trainer):
-            controller.observe_sharding(strategy)
+            controller.observe_sharding(strategy, can_go_back=strategy == "ModelParallelStrategy")
         self._has_begun |= is_fit
         try:
             call()
         finally:
             if is_fit:
-                self._own = None
+                self._own, self._has_gone_back = None, False
                 self._fast_forwarding.close()
 
     def after_meeting(self, call: Call) -> None:
@@ -105,6 +112,34 @@ class _Fit:
             controller.recovery.steer()
         else:
             call()
+
+    def run_epochs(self, call: Call) -> None:
+        if self._own and controller.recovery.is_active:
+            call.as_loop(partial(self._run_again, call), why_not_back(call.instance.trainer))
+        else:
+            call()
+
+    def _run_again(self, call: Call, goal: controller.ResumePoint) -> None:
+        """Run the epochs once more, with the progress that a new process has when they begin."""
+        loop, trainer = call.instance, call.instance.trainer
+        steps = loop.epoch_loop
+        loop.epoch_progress.reset()
+        loop._last_train_dl_reload_epoch = 0
+        steps.batch_progress.reset()
+        steps.automatic_optimization.optim_progress.reset()
+        steps.manual_optimization.optim_step_progress.reset()
+        trainer.training, trainer.should_stop, self._has_gone_back = True, False, True
+        self._fast_forwarding.enter_context(held_back((type(trainer), "save_checkpoint")))
+        call.repeat()
+
+    def begin(self, call: Call) -> None:
+        if not self._has_gone_back:  # the callbacks get one ``on_train_start`` in each process
+            call()
+
+    def evaluate(self, call: Call) -> None:
+        if _is_between_batches(call.instance.trainer):
+            controller.leave_if_discarded()
+        call()
 
     def set_up_data(self, call: Call) -> None:
         if (
@@ -147,7 +182,8 @@ class _Fit:
     def save(self, call: Call) -> None:
         if self._own and sys.exc_info()[1] is None:  # one rank alone may save as it fails
             controller.recovery.before_save()
-        call()
+        with unless_discarded() if _is_between_batches(call.instance) else nullcontext():
+            call()
 
     def end(self, call: Call) -> None:
         controller.recovery.end_of_training()
@@ -164,6 +200,11 @@ def _state_of(trainer: Any, own: FitState) -> controller.Inventory:
         shared=left,
         wrappers=[trainer.strategy.model],
     )
+
+
+def _is_between_batches(trainer: Any) -> bool:
+    progress = trainer.fit_loop.epoch_loop.batch_progress.current
+    return bool(progress.started == progress.processed)
 
 
 def _is_last_step(loop: Any) -> bool:

@@ -118,6 +118,11 @@ class Tables:
         }
 
     def load_state_dict(self, state: dict[int, tuple[int | None, list[str], list[Any]]]) -> None:
+        for logger in self._loggers:  # it may have logged later steps in this process
+            if (writer := logger._experiment) is not None:
+                writer.metrics_keys, writer.metrics = [], []
+                _rows.pop(writer, None)
+                _with_later_rows.discard(writer)
         for index, (rows, keys, unsaved) in state.items():
             writer = self._loggers[index].experiment
             writer.metrics_keys, writer.metrics = keys, unsaved

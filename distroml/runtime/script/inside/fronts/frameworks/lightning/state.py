@@ -57,6 +57,10 @@ class FitState(RankState):
         }
         super().__init__(lambda: trainer.current_epoch)
 
+    def note_use(self) -> None:
+        super().note_use()
+        self.data.is_used = True
+
     def state_dict(self) -> dict[str, Any]:
         parts = {name: part.state_dict() for name, part in self._parts.items()}
         return {"data": self.data.state_dict(), "variables": self._variables.state_dict(), **parts}

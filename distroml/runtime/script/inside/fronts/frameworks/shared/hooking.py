@@ -45,15 +45,30 @@ class Call:
 
     def __call__(self, **changed: Any) -> Any:
         """Run the function, with other values for the ``changed`` parameters."""
+        self.has_begun = True
+        self.result = self.repeat(**changed)
+        self.has_returned = True
+        return self.result
+
+    def as_loop(
+        self,
+        again: Callable[[controller.ResumePoint], Any],
+        obstacle: Obstacle | None,
+        **changed: Any,
+    ) -> None:
+        """Run the function through ``controller.run_loop``. An error in ``again`` counts as one of the function."""
+        self.has_begun = True
+        self.result = controller.run_loop(lambda: self.repeat(**changed), again, obstacle)
+        self.has_returned = True
+
+    def repeat(self, **changed: Any) -> Any:
+        """Run the function without making its result that of the call."""
         arguments, named = self._arguments, self._named
         if changed:
             bound = self._bound()
             bound.arguments.update(changed)
             arguments, named = bound.args, bound.kwargs
-        self.has_begun = True
-        self.result = self._function(*arguments, **named)
-        self.has_returned = True
-        return self.result
+        return self._function(*arguments, **named)
 
     def _bound(self) -> inspect.BoundArguments:
         return _signature(self._function).bind(*self._arguments, **self._named)

@@ -22,6 +22,10 @@ class RankState(ABC):
         self._variables = Variables(self._roots, self._apart, ignores, epoch)
         self.scan = self._variables.scan
 
+    def note_use(self) -> None:
+        """Make the next restoration undo what this process's steps have done."""
+        self._variables.note_use()
+
     @abstractmethod
     def _roots(self) -> dict[str, object]: ...
     @abstractmethod

@@ -1,4 +1,4 @@
-"""Suppression of saves while a replacement process, still with its initial weights, runs up to its resume point."""
+"""Suppression of saves in a process that lacks the run's weights: on its way to a resume point, or in a discarded step."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 
+from distroml.runtime.script.inside import controller
 from distroml.runtime.script.inside.injected.hooks.table import IN_PLACE
 
 
@@ -23,6 +24,17 @@ def held_back(*methods: tuple[type, str]) -> Iterator[None]:
             hooks.callback(IN_PLACE.steer(owner, name, lambda *arguments, **named: None))
         hooks.callback(IN_PLACE.steer(torch, "save", _save_to_memory_only))
         yield
+
+
+@contextmanager
+def unless_discarded() -> Iterator[None]:
+    """Leave the framework's loop instead of saving a discarded step, or when the save fails on stand-ins."""
+    controller.leave_if_discarded()
+    try:
+        yield
+    except BaseException:  # the error of torch's distributed checkpoints is no ``Exception``
+        controller.leave_if_discarded()
+        raise
 
 
 def _save_to_memory_only(

@@ -9,7 +9,7 @@ from typing import Any, Final
 SHARDING: Final = {"fsdp": "FSDP", "deepspeed": "DeepSpeed"}
 """The names of the sharding libraries, by their key in options and environment variables.
 
-With these, a failure restarts all ranks from a memory snapshot.
+With these, a failure takes all ranks back to a memory snapshot.
 """
 
 

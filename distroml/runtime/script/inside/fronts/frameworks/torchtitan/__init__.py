@@ -1,4 +1,4 @@
-"""Recovery for torchtitan's ``Trainer``, in which all ranks restart from a memory snapshot."""
+"""Recovery for torchtitan's ``Trainer``, in which all ranks go back to a memory snapshot."""
 
 from __future__ import annotations
 

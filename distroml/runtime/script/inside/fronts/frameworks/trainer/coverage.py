@@ -9,7 +9,8 @@ from typing import Any
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from distroml.model.layout.obstacles import Obstacle, Unsupported
+from distroml.model.layout.obstacles import NotWarm, Obstacle, Unsupported
+from distroml.runtime.script.inside.fronts.frameworks.shared.callbacks import why_unknown
 from distroml.runtime.script.inside.state.loaders.prepared import why_not_resumable
 from distroml.runtime.training.state.values.variables.user_code import is_user_code
 
@@ -34,6 +35,12 @@ _ENGINES = ("use_vllm", "use_transformers_paged", "use_transformers_continuous_b
 """Options that leave generation to an engine with a state and a schedule of its own."""
 _ROLLOUTS = ("rollout_func", "environment_factories", "environments", "tools")
 """Attributes through which generation acts on things outside of the process."""
+_KNOWN_CALLBACKS = (
+    "transformers.trainer_callback.",
+    "transformers.integrations.integration_utils.TensorBoardCallback",
+    "trl.trainer.callbacks.RichProgressCallback",
+    "sentence_transformers.",
+)
 
 
 def why_not_arguments(args: Any) -> Obstacle | None:
@@ -108,6 +115,13 @@ def why_not_prepared(optimizer: Any, loader: Any) -> Obstacle | None:
             optimizer=kind.__name__, package=kind.__module__.partition(".")[0]
         )
     return None
+
+
+def why_not_back(trainer: Any) -> Obstacle | None:
+    """Return why a sharded trainer could not go back to an earlier step in its process, or None."""
+    if getattr(trainer.args, "push_to_hub", False):
+        return NotWarm.ROLLS_BACK(cause="it uploads its checkpoints to the hub")
+    return why_unknown(trainer.callback_handler.callbacks, _KNOWN_CALLBACKS)
 
 
 def sharding_of(trainer: Any) -> str | None:

@@ -111,6 +111,7 @@ class Hooks:
             self._training = outer
 
     def _evaluation_loop(self, call: Call) -> None:
+        controller.leave_if_discarded()
         for name, loader in getattr(call.instance, "_eval_dataloaders", {}).items():
             if loader is call["dataloader"] and self._persistent is not None:
                 try:

@@ -1,14 +1,19 @@
 """Support for Transformers 5.3 and later, whose Trainer has a method for each part of its loop.
 
 A newcomer follows the Trainer's resume path without reading a checkpoint, and starts at the lost rank's epoch and
-batch.
+batch. A sharded process that goes back to a snapshot does the same from within ``_run_epoch``.
 """
 
 from __future__ import annotations
 
+from functools import partial
+from typing import Any
+
 from distroml.runtime.script.inside import controller
 from distroml.runtime.script.inside.fronts.frameworks.shared.hooking import Call
+from distroml.runtime.script.inside.fronts.frameworks.trainer import coverage
 from distroml.runtime.script.inside.fronts.frameworks.trainer.training import (
+    CALLBACKS,
     NO_CHECKPOINT,
     OF_AN_EPOCH,
     TRAINER,
@@ -28,6 +33,7 @@ class SplitMethodsTraining(Training):
         Need(f"{TRAINER}._init_training_state"): "init_training_state",
         Need(f"{TRAINER}._prepare_for_training"): "prepare_for_training",
         Need(f"{TRAINER}._run_epoch", OF_AN_EPOCH): "run_epoch",
+        Need(f"{CALLBACKS}.on_prediction_step"): "on_prediction_step",
         Need(f"{TRAINER}._finalize_training"): "end",
     }
 
@@ -52,14 +58,45 @@ class SplitMethodsTraining(Training):
             self._steer()
             for name, value in zip(_BEGINNING, (position.epoch, position.taken), strict=True):
                 names[name] = value
+        elif self._goal is None and controller.is_resuming():  # it rehearses the loop itself
+            self._steer()
+        call()
+
+    def on_prediction_step(self, call: Call) -> None:
+        controller.leave_if_discarded()
         call()
 
     def run_epoch(self, call: Call) -> None:
-        self._begin_epoch({name: call[name] for name in OF_AN_EPOCH})
+        active = self.trainer.accelerator.gradient_state.dataloader_references
+        again = partial(self._run_again, call, active)
         try:
-            if self._goal is None:
-                call()
-            else:
-                call(resume_from_checkpoint=self._position.checkpoint or NO_CHECKPOINT)
+            call.as_loop(again, coverage.why_not_back(self.trainer), **self._enter_epoch(call))
         finally:  # releasing the iterator stops the loader's workers
             self._epoch = None
+
+    def _enter_epoch(self, call: Call, **changed: Any) -> dict[str, Any]:
+        """Note the start of an epoch, and return the arguments of ``_run_epoch`` that differ from those of ``call``."""
+        self._begin_epoch({name: call[name] for name in OF_AN_EPOCH} | changed)
+        if self._goal is None:
+            return changed
+        return changed | {"resume_from_checkpoint": self._position.checkpoint or NO_CHECKPOINT}
+
+    def _run_again(self, call: Call, active: list[Any], goal: controller.ResumePoint) -> None:
+        """Run the epochs from that of ``goal`` to the last, since the Trainer's own ``for`` statement cannot go back.
+
+        Args:
+            active: the loaders that Accelerate counts as being in a pass when an epoch begins.
+        """
+        trainer, self._goal, self._epoch = self.trainer, goal, None
+        trainer.accelerator.gradient_state.dataloader_references = active
+        self._steer()
+        beginning = dict(zip(_BEGINNING, (goal.position.epoch, goal.position.taken), strict=True))
+        for epoch in range(goal.position.epoch, trainer.state.num_train_epochs):
+            trainer.control = trainer.callback_handler.on_epoch_begin(
+                trainer.args, trainer.state, trainer.control
+            )
+            call.repeat(**self._enter_epoch(call, epoch=epoch, **beginning))
+            self._epoch = None
+            if trainer.control.should_training_stop:
+                break
+        trainer.control.should_training_stop = True

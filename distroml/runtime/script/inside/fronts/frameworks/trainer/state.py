@@ -34,7 +34,7 @@ class TrainerRankState(RankState):
 
     def __init__(self, trainer: Any, place: controller.Accessors) -> None:
         self._trainer, self._place = trainer, place
-        self.history = History(trainer)
+        self.history, self._first_gather = History(trainer), trainer.gather_function
         super().__init__(lambda: int(trainer.state.epoch or 0))
 
     @contextmanager
@@ -86,8 +86,9 @@ class TrainerRankState(RankState):
         for name in saved["forwarded"]:
             if not hasattr(trainer.model_wrapped, name):
                 setattr(trainer.model_wrapped, name, getattr(trainer.model, name))
-        if saved["has_evaluated"]:
-            trainer.gather_function = trainer.accelerator.gather_for_metrics
+        trainer.gather_function = (
+            trainer.accelerator.gather_for_metrics if saved["has_evaluated"] else self._first_gather
+        )
         self._load_variables(saved["variables"], (self._place.load_state_dict, saved["place"]))
 
     def _forwarded_methods(self) -> list[str]:

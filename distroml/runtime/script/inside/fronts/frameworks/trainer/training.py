@@ -17,6 +17,7 @@ from transformers.trainer_utils import has_length
 from distroml.errors import DistroMLError
 from distroml.runtime.script.inside import controller
 from distroml.runtime.script.inside.fronts.frameworks.shared.hooking import Call
+from distroml.runtime.script.inside.fronts.frameworks.shared.saves import unless_discarded
 from distroml.runtime.script.inside.fronts.frameworks.trainer import coverage, dry_steps, saves
 from distroml.runtime.script.inside.fronts.frameworks.trainer.history import SHARE_EVERY
 from distroml.runtime.script.inside.fronts.frameworks.trainer.state import TrainerRankState
@@ -137,7 +138,8 @@ class Training:
     def save_checkpoint(self, call: Call) -> None:
         controller.recovery.before_save()
         repeats = self.trainer.state.global_step <= self._repeats_until
-        with saves.repeating(self.trainer) if repeats else contextlib.nullcontext():
+        repeating = saves.repeating(self.trainer) if repeats else contextlib.nullcontext()
+        with unless_discarded(), repeating:
             call()
         if torch.distributed.is_initialized():
             torch.distributed.barrier()  # each rank writes a file, and a save is kept only when it is whole

@@ -24,6 +24,7 @@ from distroml.runtime.script.inside.restore.rollback.kept.starts.review import e
 from distroml.runtime.script.inside.restore.rollback.training import Training
 from distroml.runtime.script.inside.restore.rollback.warm.orders import HOLD_S, Orders
 from distroml.runtime.script.inside.restore.rollback.warm.rejoined import Rejoined, restart
+from distroml.runtime.script.inside.state.capture import shards
 from distroml.runtime.script.inside.state.inventory import Inventory
 from distroml.runtime.script.inside.state.inventory.hooks import Hooks
 from distroml.runtime.script.inside.state.loaders import tracking
@@ -171,6 +172,8 @@ class WarmLoop:
         if obstacle := self._why_not_rejoining(recorded, done):
             rehearsal.refuse(obstacle)
         self._state.settle_buckets(recorded.buckets)
+        for model in self._state.modules.values():
+            shards.forget_passes(model)
         self._objects.note_use()
         tracking.rewind_all()
         if self._training is None:

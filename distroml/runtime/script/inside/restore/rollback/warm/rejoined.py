@@ -36,6 +36,7 @@ class Rejoined(Training):
         self.is_checked = fallback_after(Check.FIRST_STEP, is_warm=True) is Fallback.NONE
         """Whether no difference in the first step can make the ranks restart any more."""
         self._first_step: FirstStep | None = None
+        self._has_resumed = False
 
     def recover(self, first: int = 0, last: int = log.LAST_STEP) -> None:
         label, _ = self._snapshots.recover(checks_trained=False)
@@ -53,12 +54,14 @@ class Rejoined(Training):
         self._find_edit(label.step)
         if self._review.edit is not None:
             restart(NotWarm.SCRIPT_EDITED())
+        # The way to the snapshot has collectives too, as when an epoch begins or a loader is made.
+        self._first_step = self._first_step or FirstStep(self._differs)
 
     def resume(self, step: int, position: object = None) -> int:
         # Loading makes many short-lived objects, for which the collector would walk all imports.
         with without_collections():
             step = super().resume(step, position)
-        self._first_step = FirstStep(self._differs)
+        self._has_resumed = True
         return step
 
     def after(self, completed: int, position: object = None, *, is_due: bool = False) -> None:
@@ -84,12 +87,12 @@ class Rejoined(Training):
         restart(obstacle)
 
     def give_up(self, obstacle: Obstacle | None) -> None:
-        if self._first_step is None:
+        if not self._has_resumed:
             restart(obstacle or NotWarm.LOOP_GIVEN_UP())
         super().give_up(obstacle)
 
     def refuse_if_edited(self, problem: str) -> None:
-        if self._first_step is None:
+        if not self._has_resumed:
             restart(NotWarm.PLACE_NOT_REACHED(problem=problem))
 
     def _load_failed(self, rank: int, problem: str) -> NoReturn:
@@ -102,7 +105,7 @@ class Rejoined(Training):
             self._files.capture()  # a restart must undo the coming step too
 
     def _check(self, completed: int) -> None:
-        if self.is_checked or self._first_step is None:
+        if self.is_checked or self._first_step is None or not self._has_resumed:
             return
         self.verifier.end_step(completed, self._state)
         if difference := self._first_step.end(self.agree):

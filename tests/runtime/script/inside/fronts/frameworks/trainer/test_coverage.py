@@ -63,3 +63,17 @@ def test_the_loader_must_be_accelerates_and_the_optimizer_known() -> None:
     assert coverage.why_not_prepared(SimpleNamespace(optimizer=adam), loader) is None
     foreign = type("GaLoreAdamW", (), {"__module__": "galore_torch.adamw"})()
     assert "GaLoreAdamW of galore_torch" in coverage.why_not_prepared(foreign, loader).reason
+
+
+def test_a_sharded_trainer_goes_back_only_with_callbacks_that_are_known() -> None:
+    def reason(*modules: str, **arguments: object) -> str | None:
+        kind: type = object
+        for module in modules:
+            kind = type("Callback", (kind,), {"__module__": module})
+        handler = SimpleNamespace(callbacks=[kind()])
+        trainer = SimpleNamespace(args=SimpleNamespace(**arguments), callback_handler=handler)
+        return (obstacle := coverage.why_not_back(trainer)) and str(obstacle)
+
+    assert reason("transformers.trainer_callback", "__main__") is None
+    assert "torch.Callback, which may keep" in reason("torch", "__main__")
+    assert "hub" in reason(push_to_hub=True)

@@ -1,0 +1,1 @@
+from tests.launcher.conftest import launch  # noqa: F401
