@@ -5,6 +5,8 @@ above them is real, including ``ProcessGroupNCCL`` with its watchdog and monitor
 for CUDA. Copies copy, streams and events keep their order, and collectives move bytes and wait for their peers.
 A stream that has 1,024 launches blocks the thread that adds another.
 
+The processes on a GPU share its memory, which is 16 GiB unless ``HOLLOW_MEMORY_BYTES`` is set. A context takes 1/32 of it.
+
 Kernels compute nothing, so a tensor is zero unless something was copied into it. Values are judged on the stand-in
 (``tests/standin``). There is no Triton, no benchmark mode of cuDNN, and no capture of CUDA graphs.
 
@@ -14,12 +16,14 @@ Kernels compute nothing, so a tensor is zero unless something was copied into it
 from __future__ import annotations
 
 import os
+import struct
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
 import msgspec
 
+from distroml.common.host.process_tree import state_of
 from tests import standin
 from tests.hollow.building import library
 
@@ -30,7 +34,7 @@ class Call(msgspec.Struct):
     """A line of the library's log.
 
     Its name is ``context``, ``pin``, ``copy``, ``synchronize`` (the host waits), ``wait`` (a stream waits), ``connect``,
-    ``abort``, ``send``, ``recv``, or that of a collective, such as ``all_reduce``. A thread that waits because its stream has
+    ``abort``, ``out of memory``, ``send``, ``recv``, or that of a collective, such as ``all_reduce``. A thread that waits because its stream has
     1,024 launches logs ``full``. A copy to the host logs ``behind``, with the bytes that other streams have put before it.
     """
 
@@ -90,6 +94,12 @@ class Host(standin.Smi):
             "HOLLOW_HOST": str(self.directory),
             "HOLLOW_NETWORK": str(self.network.directory),
         }
+
+    def memory_in_use(self, index: int) -> dict[int, int]:
+        """Return the bytes that each living process holds of a GPU, by pid."""
+        table = (self.network.directory / f"memory-{self.uuids[index]}").read_bytes()
+        shares = struct.iter_unpack("ll", table)
+        return {pid: held for pid, held in shares if pid and state_of(pid) not in ("", "Z")}
 
     def fail_link(self) -> None:
         """Make this host's communicators block and report ``ncclRemoteError``. Those created later work."""

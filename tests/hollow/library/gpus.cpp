@@ -14,7 +14,6 @@
 namespace hollow {
 namespace {
 
-constexpr size_t MEMORY_BYTES = 16ul << 30;
 bool has_started, is_forked;
 
 std::vector<std::string> split(const std::string& list) {
@@ -164,7 +163,7 @@ cudaError_t cudaGetDeviceProperties(cudaDeviceProp* out, int device) {
     digits += 2;
   }
   out->major = 8;
-  out->totalGlobalMem = MEMORY_BYTES;
+  out->totalGlobalMem = memory_bytes();
   out->multiProcessorCount = 108;
   out->warpSize = 32;
   out->maxThreadsPerBlock = out->maxThreadsDim[0] = out->maxThreadsDim[1] = 1024;
@@ -202,12 +201,6 @@ cudaError_t cudaDeviceGetAttribute(int* value, cudaDeviceAttr attribute, int dev
 cudaError_t cudaDeviceCanAccessPeer(int* can, int, int) {
   *can = 1;
   return cudaSuccess;
-}
-
-cudaError_t cudaMemGetInfo(size_t* available, size_t* total) {
-  Lock lock;
-  *available = *total = MEMORY_BYTES;
-  return use(current_device());
 }
 
 // --- the driver's interface, of which torch needs little ---

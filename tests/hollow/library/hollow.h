@@ -51,6 +51,11 @@ bool exists(const std::string& path);
 // Appends a call to the log. `details` is a format for further members of its JSON object.
 void log(const char* call, int device, const char* details = "", ...) __attribute__((format(printf, 3, 4)));
 
+// --- memory.cpp ---
+
+// The size of each GPU's memory, which all processes that use it share.
+size_t memory_bytes();
+
 // --- streams.cpp: the order of work on a GPU ---
 
 // Does as much as it can without blocking, and returns whether it has finished.

@@ -1,5 +1,11 @@
 // Device memory, which is zeroed host memory, pinned memory, and copies between them.
+#include <fcntl.h>
+#include <sys/mman.h>
+#include <unistd.h>
+
+#include <atomic>
 #include <cstring>
+#include <fstream>
 #include <map>
 
 #include "hollow.h"
@@ -41,8 +47,64 @@ bool leaves_range(const void* address, size_t size) {
   return block.size && !block.allocation && byte + size > std::prev(blocks().upper_bound(byte))->first + block.size;
 }
 
+// What one process holds of a GPU. A file that all of them map has a table of these.
+struct Share {
+  std::atomic<long> pid, bytes;
+};
+constexpr size_t MAX_SHARES = 256;
+constexpr size_t CONTEXTS_IN_MEMORY = 32;  // a context takes 0.5 GiB of the default size
+
+Share* shares_of(int device) {
+  static auto* tables = new std::map<int, Share*>;
+  Share*& table = (*tables)[device];
+  if (!table) {
+    std::string path = variable("HOLLOW_NETWORK") + "/memory-" + visible_gpus()[device].uuid;
+    int file = open(path.c_str(), O_RDWR | O_CREAT | O_CLOEXEC, 0666);
+    if (file < 0 || ftruncate(file, MAX_SHARES * sizeof(Share))) abort();
+    table = static_cast<Share*>(mmap(nullptr, MAX_SHARES * sizeof(Share), PROT_READ | PROT_WRITE, MAP_SHARED, file, 0));
+    close(file);
+  }
+  return table;
+}
+
+bool is_alive(long pid) {
+  std::string status;
+  std::getline(std::ifstream("/proc/" + std::to_string(pid) + "/stat"), status);
+  return !status.empty() && status[status.rfind(')') + 2] != 'Z';
+}
+
+// Returns this process's share, which begins with its context.
+Share& own_share(int device) {
+  static auto* own = new std::map<int, Share*>;
+  Share*& share = (*own)[device];
+  for (size_t at = 0; !share; at++) {
+    if (at == MAX_SHARES) abort();
+    Share& other = shares_of(device)[at];
+    if (long pid = other.pid; (!pid || !is_alive(pid)) && other.pid.compare_exchange_strong(pid, getpid()))
+      (share = &other)->bytes = memory_bytes() / CONTEXTS_IN_MEMORY;
+  }
+  return *share;
+}
+
+// Looking for the dead takes long, so a caller may do without at first.
+size_t used_bytes(int device, bool counts_dead) {
+  size_t used = 0;
+  for (Share *share = shares_of(device), *end = share + MAX_SHARES; share < end; share++)
+    if (share->pid && (counts_dead || is_alive(share->pid))) used += share->bytes;
+  return used;
+}
+
+bool reserve(int device, size_t size) {
+  own_share(device).bytes += size;
+  if (used_bytes(device, true) <= memory_bytes() || used_bytes(device, false) <= memory_bytes()) return true;
+  own_share(device).bytes -= size;
+  log("out of memory", device, R"("bytes":%zu)", size);
+  return false;
+}
+
 cudaError_t allocate(void** memory, size_t size, cudaMemoryType type) {
   if (cudaError_t error = use(current_device())) return error;
+  if (type == cudaMemoryTypeDevice && !reserve(current_device(), size)) return cudaErrorMemoryAllocation;
   void* allocation = calloc(size + ALIGNMENT, 1);
   if (!allocation) return cudaErrorMemoryAllocation;
   *memory = static_cast<char*>(allocation) + -reinterpret_cast<uintptr_t>(allocation) % ALIGNMENT;
@@ -52,7 +114,21 @@ cudaError_t allocate(void** memory, size_t size, cudaMemoryType type) {
 
 }  // namespace
 
+size_t hollow::memory_bytes() {
+  static const size_t size = variable("HOLLOW_MEMORY_BYTES").empty() ? 16ul << 30 : std::stoul(variable("HOLLOW_MEMORY_BYTES"));
+  return size;
+}
+
 extern "C" {
+
+cudaError_t cudaMemGetInfo(size_t* available, size_t* total) {
+  Lock lock;
+  *available = *total = memory_bytes();
+  if (cudaError_t error = use(current_device())) return error;
+  own_share(current_device());
+  *available -= std::min(*total, used_bytes(current_device(), false));
+  return cudaSuccess;
+}
 
 cudaError_t cudaMalloc(void** memory, size_t size) {
   Lock lock;
@@ -70,8 +146,11 @@ cudaError_t cudaHostAlloc(void** memory, size_t size, unsigned) {
 // cache: unlike CUDA's, it neither blocks nor fails.
 cudaError_t cudaFree(void* memory) {
   Lock lock;
-  if (auto block = blocks().extract(static_cast<char*>(memory)))
+  if (auto block = blocks().extract(static_cast<char*>(memory))) {
+    if (block.mapped().type == cudaMemoryTypeDevice && own_share(block.mapped().device).pid == getpid())  // not in a fork
+      own_share(block.mapped().device).bytes -= block.mapped().size;
     after_queued_work([allocation = block.mapped().allocation] { free(allocation); });
+  }
   return cudaSuccess;
 }
 
