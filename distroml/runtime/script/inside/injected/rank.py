@@ -268,6 +268,9 @@ class Rank:
             imports.after("torch.optim.optimizer", self._watch_optimizers)
         if table.COMPILE_CACHE.is_on:
             imports.after("torch._inductor.codecache", self._watch_compiler)
+            imports.after("triton.runtime.cache", self._watch_triton)
+        if table.REHEARSAL.is_on and line.REHEARSES in os.environ:
+            imports.after("huggingface_hub.file_download", _watch_hub)
         self.watch_saves()
         may_restart = self._gate is not None or line.RESTART in os.environ
         if may_restart and line.LAUNCHER in os.environ and table.SET_ASIDE.is_on:
@@ -577,7 +580,15 @@ class Rank:
     def _watch_compiler(self, codecache: Any) -> None:
         from .compiled import cache
 
-        cache.watch(self._directory, lambda: self._is_held() and not self._rehearsal, codecache)
+        cache.watch(self._directory, self._is_plain_standby, codecache)
+
+    def _watch_triton(self, cache: Any) -> None:
+        from .compiled import kernels
+
+        kernels.watch(self._directory, self._is_plain_standby, cache)
+
+    def _is_plain_standby(self) -> bool:
+        return self._is_held() and not self._rehearsal
 
     def _watch_optimizers(self, module: Any) -> None:
         if hasattr(module, "register_optimizer_step_post_hook"):  # from torch 2.0 on

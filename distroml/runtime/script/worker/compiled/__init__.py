@@ -4,7 +4,7 @@ A worker sends the files that its rank uses to the next node, so a node's cost d
 takes only files with the right SHA-256 and its own fingerprint, which covers torch, Python, the compiler, the C
 libraries and the CPU. Torch's own keys do not suffice, because it builds with ``-march=native``.
 
-FX and AOTAutograd graphs, autotuning results, C++ kernels and the precompiled header are carried. Dynamo's tracing is
-not cached at all. Triton's own folder is not carried, since its files name each other by absolute paths. Neither is the
-profile of dynamic shapes, which would change which kernels run. This code has not run with Triton.
+FX and AOTAutograd graphs, autotuning results, C++ kernels, the precompiled header and Triton's kernels are carried. So
+are Dynamo's traces, which torch stores only with ``TORCH_CACHING_PRECOMPILE``. The profile of dynamic shapes is not, since
+it would change which kernels run. Triton has compiled under this code, but no GPU has run its kernels.
 """

@@ -95,7 +95,7 @@ def is_portable(name: str, path: Path) -> bool:
     Raises:
         OSError: it cannot be read.
     """
-    if name.startswith(copies.GRAPHS):
+    if name.startswith((*copies.GRAPHS, copies.TRACES)):
         # With ``cpp_wrapper``, a graph loads GPU kernels from files that it names. Torch survives a damaged pickle.
         return b"loadKernel(" not in path.read_bytes()
     if name.endswith(".so"):  # a linker that was killed leaves a part of it

@@ -30,6 +30,7 @@ from distroml.runtime.script.worker.processes.file_server import FileServer
 from distroml.runtime.workspace.workdir import layout
 
 GRAPH, KERNEL, TUNING = "fxgraph/ab/fabc/1", "cd/ccde.main.so", "ef/0ef.best_config"
+TRACE = "dynamo/0abc/entry"
 LIBRARY = struct.pack("=5s35xQ10xHH2x", b"\x7fELF\2", 64, 8, 2) + bytes(16)
 BUILT = {GRAPH: b"graph", KERNEL: LIBRARY, TUNING: b"{}"}
 
@@ -288,3 +289,11 @@ def test_cpus_differ_by_their_instructions_and_not_by_their_number_or_clock():
     usual = cpu_types(core(0, 2500, "avx2"))
     assert usual == cpu_types(core(0, 3100, "avx2") + core(1, 800, "avx2"))
     assert usual != cpu_types(core(0, 2500, "avx2 avx512f"))
+
+
+def test_a_trace_of_dynamo_is_its_ranks_own(nodes):
+    first, second, spare = nodes
+    first.compile({TRACE: b"of rank 0"})
+    second.compile({TRACE: b"of rank 1"})
+    spare.write(TRACE, b"of a rehearsal as rank 0")
+    assert replace_the_second(nodes).look_up() == {TRACE: b"of rank 1"}

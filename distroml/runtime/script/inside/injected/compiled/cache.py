@@ -8,16 +8,16 @@ ours would take entries away from the script's own.
 from __future__ import annotations
 
 import contextlib
-import json
 import os
 import re
 import sys
 from importlib.machinery import ExtensionFileLoader
 
-from .. import callers, line
+from .. import callers
 from ..hooks.table import COMPILE_CACHE
 from ..workdir import events
-from .copies import CARRIED, HEADERS, MAX_ENTRIES, Copies, copy, key_of
+from .carried import Carried
+from .copies import HEADERS, KERNELS, MAX_ENTRIES, TRACES
 from .fingerprint import fingerprint
 
 TYPE_CHECKING = False
@@ -91,15 +91,12 @@ class Cache:
         find_fingerprint: Callable[[], str],
         is_off: Callable[[], bool],
     ) -> None:
-        self._notes = os.path.join(directory, line.COMPILED)
-        self._copies = Copies(os.path.normpath(os.path.join(directory, line.HANDOVER)))
-        self._headers, self._find_fingerprint, self._is_off = headers, find_fingerprint, is_off
-        self._fingerprint = ""
-        self._noted: set[str] = set()
+        self._carried = Carried(directory, find_fingerprint, MAX_ENTRIES)
+        self._headers, self._is_off = headers, is_off
         self._unfinished: list[str] = []
         """The precompiled headers that a compiler may still be writing."""
-        self._filled: tuple[str, int, int] | None = None
-        """The cache folder, and the rank and the size of the list from which it was last filled."""
+        self._filled: tuple[str, object] = "", None
+        """The cache folder, and the list from which it was last filled."""
 
     def on_use(self, use: str, path: object) -> bool:
         """Note that the script does one of ``USES``, ``WRITES``, ``LOADS`` and ``LOOKS`` to a path. Return whether that is in the cache."""
@@ -128,47 +125,24 @@ class Cache:
                 self._note(self._unfinished.pop(), root)
 
     def _note(self, name: str, root: str) -> None:
-        if CARRIED.fullmatch(name) and name not in self._noted and len(self._noted) < MAX_ENTRIES:
-            self._noted.add(name)
-            note = [f"{self._own_fingerprint()} {name}", os.path.abspath(self._path_of(name, root))]
-            with open(self._notes, "ab", buffering=0) as notes:
-                notes.write(json.dumps(note).encode() + b"\n")
+        if not name.startswith(KERNELS):
+            self._carried.note(name, self._path_of(name, root))
 
     def _fill(self, root: str) -> None:
         """Add the files of this rank's list that the cache lacks, if the list has changed."""
-        rank = int(os.environ["RANK"])
-        state = root, rank, os.stat(self._copies.list_of(rank)).st_size
-        if state == self._filled:
+        listed = self._carried.listed()
+        if self._filled[0] == root and self._filled[1] is listed:
             return
-        self._filled, held = state, self._copies.held()
-        for entry in self._copies.entries(rank):
-            built_for, _, name = entry.partition(" ")
-            target, key = self._path_of(name, root), key_of(entry)
-            if built_for == self._own_fingerprint() and key in held and not os.path.exists(target):
+        self._filled = root, listed
+        for name in listed:
+            target = self._path_of(name, root)
+            # A spare's rehearsal of another rank may have left its trace there.
+            replaces = name.startswith(TRACES) and name not in self._carried.noted
+            if not name.startswith(KERNELS) and (replaces or not os.path.exists(target)):
                 with contextlib.suppress(OSError):
-                    self._add(key, held[key], target)
-
-    def _add(self, key: str, name: str, target: str) -> None:
-        source, folder = os.path.join(self._copies.files, name), os.path.dirname(target)
-        # Torch takes every file beside a graph for a graph.
-        draft = os.path.join(os.path.dirname(folder), f".{os.urandom(8).hex()}.tmp")
-        os.makedirs(folder, exist_ok=True)
-        try:
-            with open(source, "rb") as file:
-                is_intact = copy(file.read, key, draft) == name
-            if is_intact:
-                os.rename(draft, target)
-            else:
-                os.unlink(source)
-        finally:
-            with contextlib.suppress(FileNotFoundError):
-                os.unlink(draft)
+                    self._carried.take(name, target)
 
     def _path_of(self, name: str, root: str) -> str:
         if name.startswith(HEADERS):
             return self._headers + name[len(HEADERS) :]
         return os.path.join(root, name)
-
-    def _own_fingerprint(self) -> str:
-        self._fingerprint = self._fingerprint or self._find_fingerprint()
-        return self._fingerprint

@@ -19,14 +19,16 @@ FOLDER, FILES = "compiled", "files"
 """The folder within the node's ``handover``, and the one within that for the copies."""
 HEADERS = "precompiled_headers"
 GRAPHS = ("fxgraph", "aotautograd")
+TRACES = "dynamo"
+"""The folder of ``TORCH_CACHING_PRECOMPILE``. A trace may contain its rank as a constant, so no other rank takes it."""
+KERNELS, GROUP = "triton", "__grp__"
+"""What stands for Triton's cache folder in a list, and the prefix of the file that names all others of a kernel."""
 CARRIED = re.compile(
-    rf"({'|'.join(GRAPHS)})(/\w+){{2,3}}|\w\w/\w[\w.]*\.(so|best_config)|{HEADERS}/\w+\.h\.gch",
+    rf"({'|'.join(GRAPHS)})(/\w+){{2,3}}|\w\w/\w[\w.]*\.(so|best_config)|{HEADERS}/\w+\.h\.gch"
+    rf"|{TRACES}/\w+/entry|{KERNELS}/[\w-]+/\w[\w.-]*",
     re.ASCII,
 )
-"""The paths in torch's cache that are worth carrying, and that torch can use each without the others.
-
-Torch writes the sources again by itself. Triton's own files name each other by absolute paths, but graphs contain them.
-"""
+"""The paths in the caches that are worth carrying. Torch writes its sources again by itself."""
 MAX_ENTRIES = 10_000
 """The limit on a rank's list."""
 CHUNK_BYTES = 1024 * 1024

@@ -116,9 +116,12 @@ SET_ASIDE = _feature(
 )
 COMPILE_CACHE = _feature(
     "compile-cache",
-    "Carries what `torch.compile` has built to a host that takes over.",
+    "Carries what `torch.compile` and Triton have built to a host that takes over.",
     needs="files",
-    observes="file-events ExtensionFileLoader.create_module CDLL.__init__",
+    observes="""
+        file-events ExtensionFileLoader.create_module CDLL.__init__ FileCacheManager.get_file FileCacheManager.get_group
+        FileCacheManager.put
+    """,
 )
 MOUNTS = _feature(
     "mounts",
