@@ -14,12 +14,24 @@ class NotWarm:
     RECORDING_NOT_WRITTEN = Entry("its recording cannot be written ({error})")
     TRACKER = Entry(
         "the script uses {tracker}, which would get false steps",
-        "for faster recoveries, log to TensorBoard or to files",
-        when="The script uses Weights & Biases, MLflow or another tracker.",
+        "for faster recoveries, use only the functions at the top of its package, or log to files",
+        when="The script reaches a tracker through a class or a submodule, whose calls cannot be postponed.",
     )
+    TRACKER_VALUE = Entry(
+        "the script needs {value}, which only its tracker knows",
+        "pass a run's id and name in, and start the run before the loop",
+    )
+    TRACKER_ORDER = Entry(
+        "the start of its tracker cannot be postponed with {option}", "log to the tracker directly"
+    )
+    TRACKER_CALL = Entry("its tracker's {call} has failed at the takeover: {error}")
     HUB = Entry(
         "the script contacts the Hugging Face hub",
-        "set HF_HUB_OFFLINE=1 once the files are downloaded, or load them from a local folder",
+        "upload nothing in the setup, and stream no data from the hub",
+    )
+    NOT_IN_CACHE = Entry(
+        "this host's cache of the Hugging Face hub does not give it its rank's {file}",
+        "share HF_HOME between the hosts, or load the model once on this one",
     )
     CONTACT = Entry("the script {action}", when="The script contacts a service or opens a server.")
     ACCELERATOR = Entry(
@@ -68,6 +80,12 @@ class NotWarm:
         when="Under Trainer, the step needs something that a callback sets up.",
     )
     NO_ROOM = Entry("it needs {needed} of memory, and its host can spare {room}")
+    GPU_SHORT = Entry(
+        "it ran short of GPU memory beside the processes that are warm for other hosts, and may have chosen other kernels"
+    )
+    KEPT_SLOT = Entry(
+        "the script holds a former tensor of its optimizer, whose memory its process gave back while it waited"
+    )
     HOST_SHORT = Entry("its host ran short of memory, so it gave back {size}")
     GREW = Entry("it grew to {size}, although its rank has needed only {peak}")
     NOT_PACED = Entry("it cannot be kept from slowing the ranks ({error})")

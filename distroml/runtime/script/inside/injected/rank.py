@@ -234,8 +234,11 @@ class Rank:
         return self._gate
 
     def write_recording(self, recording: bytes) -> None:
+        """Write what a rehearsal needs: a line with the files from the hub, and then the recording."""
+        from .standby.hub_files import taken
+
         with callers.Unseen(), open(os.path.join(self._directory, line.RECORDING), "wb") as file:
-            file.write(recording)
+            file.writelines([json.dumps(sorted(taken)).encode(), b"\n", recording])
 
     def resume_after(self, await_release: Callable[[], dict[str, str]]) -> None:
         """Wait as a survivor that has discarded its step, and then become a rank of the next generation."""
@@ -705,6 +708,12 @@ def _initialize_jax(
     count = int(os.environ["JAX_NUM_PROCESSES"]) if num_processes is None else num_processes
     own = int(os.environ["JAX_PROCESS_ID"]) if process_id is None else process_id
     return initialize(state, coordinator_address, count, own, *more, **named)
+
+
+def _watch_hub(file_download: Any) -> None:
+    from .standby import hub_files
+
+    hub_files.watch(file_download)
 
 
 def _is_compiling() -> bool:

@@ -173,7 +173,7 @@ REHEARSAL = _feature(
     "rehearsal",
     "Lets a standby process run the setup and the first steps without effects, and survivors keep their processes.",
     needs="standby memory",
-    observes="socket.* SSLSocket.* BaseProcess.start",
+    observes="socket.* SSLSocket.* BaseProcess.start huggingface_hub.*.hf_hub_download huggingface_hub.*.try_to_load_from_cache",
     steers=_DEVICES
     + """
         os.* builtins.open io.open shutil.copyfile _StringGlobber.* socket.* SSLSocket.* *PoolExecutor.submit FileBaton.*
@@ -181,6 +181,8 @@ REHEARSAL = _feature(
         file-events optimizer-step torch.distributed._broadcast_coalesced DistributedDataParallel.register_comm_hook
         DistributedDataParallel._register_builtin_comm_hook ProcessGroupVariable.is_process_group
         torch.distributed.device_mesh.split_group
+        tracker-functions InterfaceSock._publish InterfaceSock._deliver huggingface_hub.*.hf_hub_download
+        huggingface_hub.*.hf_request_event_hook UniqueRequestIdAdapter.send
     """,
 )
 IN_PLACE = _feature(

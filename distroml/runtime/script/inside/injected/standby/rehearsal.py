@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 
 from ..line import RECORDING
@@ -9,6 +10,8 @@ from .gate import Gate
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from ..hooks.imports import Imports
     from ..line import Line
     from .sandbox import Sandbox
@@ -23,8 +26,9 @@ class Rehearsal(Gate):
         super().__init__(directory, descriptor, line, imports)
         self._sandbox = sandbox
         with open(os.path.join(directory, RECORDING), "rb") as file:
-            self.recording = file.read()
+            names, _, self.recording = file.read().partition(b"\n")
         """What a running rank has recorded of its collectives."""
+        sandbox.hub.wanted = json.loads(names or "[]")
         imports.set_variables(self.orders["variables"])
         orders = self.orders
         sandbox.enter(
@@ -39,13 +43,16 @@ class Rehearsal(Gate):
     def wait(self, before: str, *, run_ahead: bool = True) -> None:
         """Do nothing: the sandbox holds back what the script is about to do."""
 
-    def await_release(self) -> None:
-        """Report that this process is warm, and block until it has become a rank."""
+    def await_release(self, wake: Callable[[], object] = bool) -> None:
+        """Report that this process is warm, and block until it has become a rank. ``wake`` is called just before that."""
         if self.is_closed:
+            self._sandbox.end_steps()
             self._line.tell("Warm")
             self._is_released(None)
             self._own.busy = True
-            self._open(*self._released())
+            released = self._released()
+            self.on_release.insert(0, wake)
+            self._open(*released)
 
     def _open(self, variables: dict[str, str], words: list[str]) -> None:
         """Become a rank. Files that have changed since do not matter, because a snapshot replaces what was read."""

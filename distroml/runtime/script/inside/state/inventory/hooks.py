@@ -22,7 +22,7 @@ from distroml.runtime.training import torch_compat
 _WRAPPERS = (
     *(f"torch.{name}." for name in ("distributed", "nn.parallel", "optim", "profiler", "utils")),
     *("lightning.fabric.", "lightning_fabric.", "deepspeed.", "transformers.", "accelerate."),
-    *(f"{torch_compat.COMPILER_PACKAGE}.", "distroml."),
+    *(f"{torch_compat.COMPILER_PACKAGE}.", "distroml.", "wandb."),
 )
 """The modules that attach their code when they first need it, and do so again in a new process."""
 _STEP = "step"

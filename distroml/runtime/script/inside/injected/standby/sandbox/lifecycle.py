@@ -19,7 +19,9 @@ from ..guard.link import NoGuard
 from . import descriptors, family, release
 from .files import Files
 from .services import contacts
+from .services.hub import Hub
 from .services.obstacles import Obstacles
+from .services.trackers import Trackers, is_thread_of_wandb
 from .shadow import place_of, remove_tree, without_remark
 from .stay import Stay
 from .threads import MAX_WAIT_S, Handovers
@@ -58,6 +60,7 @@ class Sandbox:
         self._files = Files(self._stay)
         self._writers = Writers(self._stay, self._files)
         self._contacts = contacts.Contacts(self._stay)
+        self._trackers, self.hub = Trackers(self._stay), Hub(self._stay)
         self._muted, self._buffers = descriptors.Muted(self._stay), descriptors.Buffers()
         self._diverting: events.Subscription | None = None
         self._obstacles: Obstacles | None = None
@@ -105,6 +108,7 @@ class Sandbox:
             self._parent = family.Parent(stay.shadow.top)
             stay.guard.was_rank = is_training
             self._activate()
+            self._trackers.install()
             self._muted.mute(self._muted.outputs())
             self._muted.bound_held()
             try:
@@ -147,6 +151,11 @@ class Sandbox:
             stay.is_discarding = True
             self._parent.announce(family.STEPS)
 
+    def end_steps(self) -> None:
+        """Refuse if a tracker or the hub's cache has given the script something with which it could not go on."""
+        self._trackers.check()
+        self.hub.check()
+
     def leave(self, prepare: Callable[[], None] = lambda: None) -> None:
         """Let effects through again, call ``prepare``, and then lead the files that are still open to their real places."""
         stay = self._stay
@@ -154,6 +163,7 @@ class Sandbox:
             prepare()
             return
         self.begin_steps()
+        self.end_steps()
         if self._handovers is not None and not self._handovers.wait():
             stay.refuse(obstacle("busy-thread", seconds=round(MAX_WAIT_S)))
         log_queues.Queues().drain()
@@ -173,6 +183,7 @@ class Sandbox:
             with callers.Unseen(), contextlib.suppress(OSError):
                 parent.release()
                 remove_tree(stay.shadow.top)
+        self._trackers.release()
 
     def watch(self) -> None:
         """Begin to note the contacts of a rank that trains, for ``obstacle``."""
@@ -193,6 +204,8 @@ class Sandbox:
         self._has_hooks = True
         self._writers.watch_libraries(self._imports)
         self._contacts.watch_libraries(self._imports)
+        self._trackers.watch_libraries(self._imports)
+        self.hub.watch_libraries(self._imports)
         # The child's other hooks run first, and must not find the lock held by a thread that is gone.
         lock = self._stay.lock
         os.register_at_fork(
@@ -332,10 +345,13 @@ def _current_folder() -> str:
 
 
 def _threads_of_rank() -> dict[str, Any]:
-    """Return the threads that go on with DistroML's work, and those of native libraries, with which NCCL leaves its groups."""
+    """Return the threads that go on with DistroML's or wandb's work, and those of native libraries, with which NCCL leaves its groups."""
     frames, threads = sys._current_frames(), threading.enumerate()
     others = [thread for thread in threads if thread is not threading.main_thread()]
-    own = [thread for thread in others if callers.is_runtime_thread(frames.get(thread.ident or 0))]
+    tests = callers.is_runtime_thread, is_thread_of_wandb
+    own = [
+        thread for thread in others if any(test(frames.get(thread.ident or 0)) for test in tests)
+    ]
     frames.clear()  # this frame is among them
     native = {*map(int, posix.listdir("/proc/self/task"))} - {
         thread.native_id for thread in threads

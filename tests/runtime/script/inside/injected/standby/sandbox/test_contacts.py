@@ -40,15 +40,18 @@ def library(name: str, source: str) -> str:
             "from multiprocessing.shared_memory import *; SharedMemory('of-this-test')",
             "/dev/shm/of-this-test",
         ),
-        ("huggingface_hub.get(socket, address)", "HF_HUB_OFFLINE=1"),
-        ("wandb.get(socket, address)", "uses wandb"),
+        ("huggingface_hub.get(socket, address)", "contacts the Hugging Face hub"),
+        ("wandb.Api.get(socket, address)", "uses wandb"),
     ],
     ids=["connect", "listen", "system", "subprocess", "signal", "memory", "hub", "wandb"],
 )
 def test_a_contact_refuses_before_it_happens(
     run: Run, service: socket.socket, contact: str, reason: str
 ) -> None:
-    before, gets = run.state(), "def get(socket, address): socket.create_connection(address)"
+    before, gets = (
+        run.state(),
+        "def get(socket, address): socket.create_connection(address)\nclass Api: get = get",
+    )
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as other:
         outcome = run.execute(
             address_of(service),

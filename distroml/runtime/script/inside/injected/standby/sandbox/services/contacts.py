@@ -13,6 +13,7 @@ from ....line import obstacle
 from ... import natives
 from ..shadow import copy, mode_of, remove_tree
 from . import git
+from .trackers import TRACKERS, is_thread_of_wandb
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -24,19 +25,6 @@ if TYPE_CHECKING:
 
     Function = Callable[..., Any]
 
-TRACKERS = {
-    "aim": "Aim",
-    "clearml": "ClearML",
-    "comet_ml": "Comet",
-    "dvclive": "DVCLive",
-    "mlflow": "MLflow",
-    "neptune": "Neptune",
-    "neptune_scale": "Neptune",
-    "swanlab": "SwanLab",
-    "trackio": "Trackio",
-    "wandb": "wandb",
-}
-"""The names of experiment trackers, by package."""
 SENDS = {
     "socket": tuple(
         f"socket.{name}"
@@ -90,9 +78,10 @@ class Contacts:
         return look_up(host, *more, **named)
 
     def _send(self, send: Function, connection: Any, /, *more: Any, **named: Any) -> Any:
-        if not callers.is_runtime() and (
-            address := outside_address(send.__name__, connection, more)
-        ):
+        is_exempt = callers.is_runtime() or (
+            self._stay.guard.was_rank and is_thread_of_wandb(sys._getframe())
+        )
+        if not is_exempt and (address := outside_address(send.__name__, connection, more)):
             host = getattr(self._looked_up, "host", "") if "connect" in send.__name__ else ""
             self._refuse(f"contacts {shown(address, host)}")
         return send(connection, *more, **named)

@@ -17,7 +17,8 @@ from ....line import obstacle
 from ...guard.places import SHARED_MEMORY
 from ..descriptors import STANDARD, descriptors
 from ..threads import other_frames
-from .contacts import SENDS, TRACKERS, outside_address, packages_on, shown
+from .contacts import SENDS, outside_address, packages_on, shown
+from .trackers import TRACKERS, can_hold_back, is_thread_of_wandb
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -62,7 +63,7 @@ class Obstacles:
             return
         thread = threading.current_thread()
         if thread not in self._talkers and not callers.is_own_work():
-            if callers.is_runtime_thread(sys._getframe()):
+            if callers.is_runtime_thread(sys._getframe()) or is_thread_of_wandb(sys._getframe()):
                 self._talkers[thread] = None
             elif not callers.is_runtime() and (
                 found := outside_address(method, call.arguments[0], call.arguments[1:])
@@ -95,7 +96,8 @@ class Obstacles:
         if getattr(getattr(sys.modules.get("wandb"), "run", None), "disabled", True) is False:
             packages.add("wandb")
         for name in sorted(packages.intersection(TRACKERS)):
-            return obstacle("tracker-runs", tracker=TRACKERS[name])
+            if not can_hold_back(name):
+                return obstacle("tracker-runs", tracker=TRACKERS[name])
         for thread, address in self._talkers.copy().items():
             if address:
                 return obstacle("talking-thread", thread=thread.name, address=shown(address))
