@@ -183,7 +183,8 @@ def _is_prepared(worker: ClusterWorker) -> bool:
     if not standby or not standby["ready"]:
         return False
     if spare:
-        return spare["readiness"] != "rehearsing"
+        later = (turn["readiness"] for turn in spare.get("later", []))
+        return "rehearsing" not in (spare["readiness"], *later)
     return worker["current"] and bool(standby.get("is_warm") or not standby.get("rehearsal_pid"))
 
 

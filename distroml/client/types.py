@@ -51,6 +51,22 @@ class WorkerView(TypedDict):
     gpu: NotRequired[str | None]
 
 
+Readiness = Literal["cold", "rehearsing", "warm"]
+
+
+class LaterRehearsal(TypedDict):
+    rank: int
+    readiness: Readiness
+
+
+class SpareFact(TypedDict):
+    generation: int
+    rank: int
+    readiness: Readiness
+    later: NotRequired[list[LaterRehearsal]]
+    why_cold: NotRequired[str]
+
+
 class GenerationView(TypedDict):
     number: int
     reason: str
@@ -195,6 +211,7 @@ class ArchivedRunView(TypedDict):
     stop_requested: bool
     pause_requested: bool
     workers: list[WorkerView]
+    spares: NotRequired[list[SpareFact]]
     current_generation: GenerationView | None
     checkpoints: CheckpointSummary
     incidents: int
@@ -1158,6 +1175,7 @@ class JobView(TypedDict):
     stop_requested: bool
     pause_requested: bool
     workers: list[WorkerView]
+    spares: NotRequired[list[SpareFact]]
     current_generation: GenerationView | None
     checkpoints: CheckpointSummary
     incidents: int
@@ -1358,15 +1376,6 @@ class DiskFact(TypedDict):
     inodes: NotRequired[int]
     free_inodes: NotRequired[int]
     trouble: NotRequired[str]
-
-
-Readiness = Literal["cold", "rehearsing", "warm"]
-
-
-class SpareFact(TypedDict):
-    generation: int
-    rank: int
-    readiness: Readiness
 
 
 class ClusterWorker(TypedDict):

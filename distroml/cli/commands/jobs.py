@@ -167,7 +167,7 @@ def _health(job: types.JobView) -> Iterator[tuple[str, object]]:
 
 def _program(job: types.JobView) -> Iterator[tuple[str, object]]:
     """Yield (label, value) pairs that describe a job's program, code and environment."""
-    from distroml.cli.report.standby import standby, why_no_rehearsal
+    from distroml.cli.report.standby import coverage, standby, why_no_rehearsal
 
     spec = job.get("spec", {})
     if spec.get("script"):
@@ -175,6 +175,8 @@ def _program(job: types.JobView) -> Iterator[tuple[str, object]]:
         yield "standby", standby(job)
         if why := why_no_rehearsal(job):
             yield "no rehearsal", why
+        if covered := coverage(job):
+            yield "spares", covered
     else:
         yield "epoch", job.get("epoch", "-")
     names = ("code", "environment", "python", "after", "continues")

@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from distroml.cli.report.verdicts import wrapped
+from distroml.common.text.quantities import first_of
 from distroml.common.text.sizes import size
+from distroml.model.layout.obstacles import NotWarm
+from distroml.model.nodes.names import host_of
 from distroml.spec.scripts import REHEARSE_AFTER
 
 if TYPE_CHECKING:
     from distroml.client.types import JobView, Standby
+
+MAX_NAMED_HOSTS: Final = 8
+_LEFT_TO_SPARES: Final = (str(NotWarm.NO_FREE_GPU()), str(NotWarm.ACCELERATOR()))
 
 
 def standby(job: JobView) -> str:
@@ -33,11 +39,17 @@ def standby_of_rank(process: Standby) -> str:
 
 
 def why_no_rehearsal(job: JobView) -> str:
-    """Return why a rank has no standby process that rehearses, naming the rank unless all have none."""
+    """Return why a rank has no standby process that rehearses, naming the rank unless all have none.
+
+    That its GPU is busy is no reason while the job has a spare, which rehearses instead.
+    """
+    generation = job.get("current_generation")
+    known = _LEFT_TO_SPARES if generation and generation.get("spares") else ()
     reasons = {
         worker["rank"]: reason
         for worker in job["workers"]
         if (process := worker.get("standby")) and (reason := process.get("why_no_rehearsal"))
+        if reason not in known
     }
     if not reasons:
         return ""
@@ -45,17 +57,58 @@ def why_no_rehearsal(job: JobView) -> str:
     return reasons[rank] + ("" if len(reasons) == len(job["workers"]) else f" (rank {rank})")
 
 
-class Rehearsals:
-    """A source of two messages, each of which comes once: that all standby processes are warm, and why one is not."""
+def coverage(job: JobView, own_host: str = "") -> str:
+    """Say for which hosts the spares are warm, and why not for the others. Say nothing while they still rehearse."""
+    spares, generation = job.get("spares", []), job.get("current_generation")
+    if not generation or len(spares) < len(generation.get("spares", [])):
+        return ""
+    turns = [
+        (turn["rank"], turn["readiness"])
+        for spare in spares
+        for turn in (spare, *spare.get("later", []))
+    ]
+    is_stale = any(spare["generation"] != job["generation"] for spare in spares)
+    if is_stale or any(readiness == "rehearsing" for _, readiness in turns):
+        return ""
+    warm = {rank for rank, readiness in turns if readiness == "warm"}
+    why = next(filter(None, (spare.get("why_cold") for spare in spares)), "")
+    if not warm:
+        return why and f"no spare is warm: {why}"
+    hosts = {worker["node"]: True for worker in job["workers"]}
+    hosts |= {worker["node"]: False for worker in job["workers"] if worker["rank"] not in warm}
+    covered = [host for host, is_warm in hosts.items() if is_warm]
+    if len(covered) == len(hosts):
+        return "a spare is warm for whichever host is lost"
+    if not why and any(readiness == "cold" for _, readiness in turns):
+        return ""  # those ranks have yet to record their setup, or say themselves why they cannot
+    why = why or "a spare rehearses up to eight hosts, with one rank on each of its slots"
+    if not covered:
+        return f"a spare is warm for {len(warm)} of {len(job['workers'])} ranks, but for no whole host: {why}"
+    names = first_of(
+        [host_of(node, own_host) if own_host else node for node in covered], MAX_NAMED_HOSTS
+    )
+    return f"a spare is warm for {len(covered)} of {len(hosts)} hosts ({names}), and not for the others: {why}"
 
-    def __init__(self, columns: int, *, is_launched: bool) -> None:
-        self._columns = columns
-        self._setting = f"{'' if is_launched else '--env '}{REHEARSE_AFTER}=never"
+
+class Rehearsals:
+    """A source of messages: once that all standby processes are warm, once why one is not, and whom the spares cover."""
+
+    def __init__(self, columns: int, launcher_host: str) -> None:
+        self._columns, self._host = columns, launcher_host
+        self._setting = f"{'' if launcher_host else '--env '}{REHEARSE_AFTER}=never"
         self._has_told_warm = self._has_told_why = False
         self._has_seen_why = False
+        self._coverage = ""
 
     def about(self, job: JobView) -> list[list[str]]:
-        """Return the message that is due, if any."""
+        """Return the messages that are due."""
+        messages = self._about_ranks(job)
+        if (text := coverage(job, self._host)) not in ("", self._coverage):
+            self._coverage = text
+            messages.append(wrapped(text, self._columns))
+        return messages
+
+    def _about_ranks(self, job: JobView) -> list[list[str]]:
         waiting, why = _standbys(job), why_no_rehearsal(job)
         # The other ranks' reasons arrive within one look.
         is_settled, self._has_seen_why = self._has_seen_why, bool(why)

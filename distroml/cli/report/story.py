@@ -39,7 +39,7 @@ class Story:
     def __init__(self, subject: str, columns: int, launcher_host: str = "") -> None:
         self._subject, self._columns, self._launcher_host = subject, columns, launcher_host
         self.exposure = Exposure(columns)
-        self._rehearsals = Rehearsals(columns, is_launched=bool(launcher_host))
+        self._rehearsals = Rehearsals(columns, launcher_host)
         self._told: set[tuple[str, int]] = set()
         self._seen: tuple[object, ...] | None = None
         """What the job showed when its incidents were last passed in."""

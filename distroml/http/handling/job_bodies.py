@@ -83,13 +83,14 @@ class JobBodies:
 
 def _nodes_of(job: Job) -> tuple[str, ...]:
     generation = job.training_generation if job.status in ACTIVE else None
-    return tuple({member.node for member in generation.members}) if generation else ()
+    places = (*generation.members, *generation.spares) if generation else ()
+    return tuple({place.node for place in places})
 
 
 def _view(entry: _CacheEntry, reports: list[NodeReport | None], newest: Newest) -> views.JobView:
     job, now = entry.job, time.time()
     facts = {
-        (fact.job_id, fact.generation, fact.rank, report.node): fact
+        (fact.job_id, fact.generation, (fact.spare or fact).rank, report.node): fact
         for report in filter(None, reports)
         for fact in report.workers
         if fact.job_id == job.job_id

@@ -25,6 +25,7 @@ from distroml.model.jobs.incidents import FailureKind
 from distroml.model.jobs.job import refuses_nondeterminism
 from distroml.model.jobs.saved import UnstoredKind
 from distroml.model.layout.protection import Protection, protection_of
+from distroml.model.layout.script_facts import SpareFact
 from distroml.model.reports import Standby, StepTiming, WorkerFact, first_not_finite
 from distroml.runtime.history.newest import Newest
 from distroml.spec import JobSpec, tracking
@@ -279,6 +280,9 @@ class JobView(Struct, frozen=True, kw_only=True):
     stop_requested: bool
     pause_requested: bool
     workers: list[WorkerView]
+    spares: Annotated[
+        list[SpareFact], Meta(description="the ranks for which each spare of a script prepares")
+    ] = []
     current_generation: GenerationView | None
     checkpoints: CheckpointSummary
     incidents: Annotated[int, Meta(description="number of failures and anomalies so far")]
@@ -344,6 +348,7 @@ class Progress(TypedDict):
     epoch: int
     eta_s: float | None
     workers: list[WorkerView]
+    spares: list[SpareFact]
     metrics: Metrics
     not_finite: dict[str, str]
     not_finite_step: int | None
@@ -366,9 +371,9 @@ def timestamp(at: float) -> str:
 
 
 def facts_of(observed: Mapping[str, ObservedNode]) -> Facts:
-    """Index the workers in all nodes' reports by job id, generation, rank and node."""
+    """Index the workers in all nodes' reports by job id, generation, rank and node. A spare counts as its first rank."""
     return {
-        (fact.job_id, fact.generation, fact.rank, name): fact
+        (fact.job_id, fact.generation, (fact.spare or fact).rank, name): fact
         for name, node in observed.items()
         for fact in node.report.workers
     }
@@ -461,6 +466,18 @@ def job_view(
     )
 
 
+def _spares_of(job: Job, facts: Facts) -> list[SpareFact]:
+    if (generation := job.generation) is None or job.terminal or job.spec.script is None:
+        return []
+    nodes = sorted({spare.node for spare in generation.spares})
+    found = (
+        facts.get((job.job_id, 0, member.rank, node))
+        for node in nodes
+        for member in generation.members
+    )
+    return [fact.spare for fact in found if fact and fact.spare and fact.ended_at is None]
+
+
 def verified_step(job: Job) -> int | None:
     """Return the step of the job's last verified checkpoint, to which a failed audit would roll back."""
     verified = job.verified_checkpoint()
@@ -481,6 +498,7 @@ def progress_of(job: Job, facts: Facts, newest: Newest, now: float, level: int) 
         "epoch": epoch,
         "eta_s": positions.eta_s(job, job_facts, step, total, now),
         "workers": _workers(job, facts),
+        "spares": _spares_of(job, facts),
         "metrics": metrics,
         "not_finite": not_finite(metrics),
         "not_finite_step": job.not_finite_step

@@ -88,12 +88,26 @@ class Readiness(StrEnum):
     """The spare does not rehearse, so waiting for it gains nothing."""
 
 
+class LaterRehearsal(Struct, frozen=True, gc=False, kw_only=True):
+    """A further rank that a spare rehearses. One that waits for its turn counts as rehearsing."""
+
+    rank: int
+    readiness: Readiness
+
+
 class SpareFact(Struct, frozen=True, gc=False, kw_only=True):
-    """The rank for whose place a script's spare prepares."""
+    """The ranks for whose places a script's spare prepares. It begins with ``rank``."""
 
     generation: int
     rank: int
     readiness: Readiness
+    later: tuple[LaterRehearsal, ...] = ()
+    why_cold: str = ""
+    """Why the first of its rehearsals that has failed has done so."""
+
+    @property
+    def by_rank(self) -> dict[int, Readiness]:
+        return {self.rank: self.readiness} | {turn.rank: turn.readiness for turn in self.later}
 
 
 class ScriptFact(Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True):

@@ -80,9 +80,9 @@ class Process(Struct, frozen=True, kw_only=True):
     told: int
     """The generation that the process was last instructed to join; 0 for a spare."""
     rank: int
-    """The process's rank in generation ``told``, or the one that it ``rehearses``."""
-    rehearses: bool = False
-    """Whether this is a script's spare that prepares for one rank's place."""
+    """The process's rank in generation ``told``, or the first that it ``rehearses``."""
+    rehearses: tuple[int, ...] = ()
+    """The ranks for whose places a script's spare prepares."""
     joined: int
     """The generation that the process is in, which lags behind ``told`` during a planned change."""
     ranks: Mapping[int, int] = {}
@@ -435,10 +435,11 @@ def _filled(
     filled = dict(ranks)
     left = {process.worker: process for process in able if process.worker not in ranks.values()}
     for process in sorted(left.values(), key=lambda process: (-process.told, process.worker)):
-        is_open = process.rank in filled and filled[process.rank] is None
-        if (process.told > 0 or process.rehearses) and is_open and process.fits(gpus[process.rank]):
-            filled[process.rank] = process.worker
-            del left[process.worker]
+        for rank in (process.rank,) if process.told > 0 else process.rehearses:
+            if rank in filled and filled[rank] is None and process.fits(gpus[rank]):
+                filled[rank] = process.worker
+                del left[process.worker]
+                break
     others = sorted(left.values(), key=_worth)
     for rank in sorted(rank for rank, worker in filled.items() if worker is None):
         filled[rank] = _take(others, gpus[rank])

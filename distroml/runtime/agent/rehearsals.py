@@ -1,14 +1,14 @@
 """Which ranks the spares of a script rehearse. Pure.
 
 All agents derive the same answer from the log and the ranks' reports. Ranks that are about to leave come first. The other
-spares guess: each of their nodes prepares for the loss of one node with ranks.
+spares prepare for the loss of any node with ranks, one node in each turn.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -18,11 +18,13 @@ from distroml.model.reports import WorkerFact
 from distroml.runtime.agent.assignment import Process
 from distroml.runtime.control.messages import Join, Rehearse
 
+MAX_TURNS: Final = 8
+"""The number of nodes for which a spare prepares. Each costs it a process, with a context on its GPU."""
+
 
 class Part(NamedTuple):
-    """The rank that one spare rehearses."""
+    """The rank that a spare rehearses in one turn."""
 
-    worker: int
     rank: int
     job: Job
     """The job as it would be with the spares in their places."""
@@ -41,6 +43,14 @@ class Part(NamedTuple):
             is_urgent=self.is_urgent,
             has_device=self.has_device,
         )
+
+
+def order_of(
+    parts: Sequence[Part], joins: Sequence[Join], handovers: Mapping[int, Handover]
+) -> Rehearse:
+    """Return the message for a spare with these parts, each of which would give it one of ``joins``."""
+    first, *later = (part.order(join, handovers) for part, join in zip(parts, joins, strict=True))
+    return replace(first, later=tuple(later))
 
 
 def handovers_of(job: Job, facts_on: Callable[[str], Iterable[WorkerFact]]) -> dict[int, Handover]:
@@ -62,16 +72,16 @@ def parts_of(
     own: str,
     spares: Sequence[Process],
     handovers: Mapping[int, Handover],
-) -> list[Part]:
-    """Return the parts for the ``spares`` on node ``own``. There are none unless all ranks train and have a handover.
+) -> dict[int, list[Part]]:
+    """Return the parts of each of the ``spares`` on node ``own``, by worker and in the order of their turns.
 
-    A spare keeps its rank as long as its node has it. One without a part goes on with its last.
+    There are none unless all ranks train and have a handover. A spare without a part goes on with its last ones.
     """
     generation = job.generation
     if generation is None or generation.vacated or job.status is not JobStatus.RUNNING:
-        return []
+        return {}
     if sorted(handovers) != [member.rank for member in generation.members]:
-        return []
+        return {}
     counts = Counter(spare.node for spare in generation.spares)
     leaving = [
         member
@@ -79,22 +89,36 @@ def parts_of(
         if handovers[member.rank].is_leaving or _must_move(generation, member, nodes)
     ]
     places = _dealt(_by_node(leaving), counts)
-    if not (is_urgent := own in places):
+    if is_urgent := own in places:
+        turns = [places]
+    else:
         idle = {node: count for node, count in counts.items() if node not in places}
-        places = {own: _guessed(generation, nodes, idle, own)}
-    ranks = places[own]
-    taken = {spare.rank: spare for spare in spares if spare.rehearses and spare.rank in ranks}
-    others = (spare for spare in spares if spare not in taken.values())
-    taken |= zip([rank for rank in ranks if rank not in taken], others, strict=False)
-    if len(taken) < len(ranks):
-        return []  # the variables of each depend on the GPUs of all
-    gpus = {rank: spare.gpu for rank, spare in taken.items()}
-    then = replace(job, generation=_with_spares_in_place(generation, places, gpus))
+        turns = [{own: ranks} for ranks in _guessed(generation, nodes, idle, own)]
     is_alone = all(member.node != own for member in generation.members)
-    return [
-        Part(spare.worker, rank, then, is_urgent, is_alone or bool(spare.gpu), tuple(ranks))
-        for rank, spare in sorted(taken.items())
-    ]
+    parts: dict[int, list[Part]] = {}
+    seats = _seats([turn[own] for turn in turns], spares)
+    for turn in turns:
+        ranks = turn[own]
+        if any(at not in seats for at in range(len(ranks))):
+            return {}  # the variables of each depend on the GPUs of all
+        gpus = {rank: seats[at].gpu for at, rank in enumerate(ranks)}
+        then = replace(job, generation=_with_spares_in_place(generation, turn, gpus))
+        for at, rank in enumerate(ranks):
+            part = Part(rank, then, is_urgent, is_alone or bool(gpus[rank]), tuple(ranks))
+            parts.setdefault(seats[at].worker, []).append(part)
+    return parts
+
+
+def _seats(turns: Sequence[list[int]], spares: Sequence[Process]) -> dict[int, Process]:
+    """Return the spare for each position among the ranks of a turn. A spare keeps the ranks that it has rehearsed."""
+    positions = {rank: at for ranks in turns for at, rank in enumerate(ranks)}
+    seats: dict[int, Process] = {}
+    for spare in spares:
+        known = (positions[rank] for rank in spare.rehearses if rank in positions)
+        if (at := next((at for at in known if at not in seats), None)) is not None:
+            seats[at] = spare
+    others = [spare for spare in spares if spare not in seats.values()]
+    return seats | dict(zip(sorted({*positions.values()} - seats.keys()), others, strict=False))
 
 
 def _must_move(generation: Generation, member: Member, nodes: Mapping[str, Node]) -> bool:
@@ -113,21 +137,24 @@ def _by_node(members: Iterable[Member]) -> dict[str, list[int]]:
 
 def _guessed(
     generation: Generation, nodes: Mapping[str, Node], counts: Mapping[str, int], own: str
-) -> list[int]:
-    """Return the ranks that the spares on ``own`` rehearse while none is known to leave.
+) -> list[list[int]]:
+    """Return the ranks that the spares on ``own`` rehearse in each turn, while none is known to leave.
 
-    Nodes that health checks have marked come first. Rank 0 comes last, since it does the most that a rehearsal may not.
+    The nodes with spares first share the ranks out, and each then goes on with those of the others. Nodes that health
+    checks have marked come first. Rank 0 comes last, since it does the most that a rehearsal may not.
     """
     ranks = _by_node(generation.members)
     marked = {name for name in ranks if name in nodes and nodes[name].failures.is_marked}
     order = sorted(ranks, key=lambda name: (name in counts, name not in marked, -ranks[name][0]))
-    left = dict(counts)
-    while own in left:  # with more spares than ranks, several guess the same
-        places = _dealt({name: ranks[name] for name in order}, left)
-        if own in places:
-            return places[own]
-        left = {node: count for node, count in left.items() if node not in places}
-    return []
+    turns: list[list[int]] = []
+    for takers in (counts, {own: counts[own]}) if own in counts else ():
+        dealt = {rank for turn in turns for rank in turn}
+        while len(turns) < MAX_TURNS and len(dealt) < len(generation.members):
+            left = {name: [rank for rank in ranks[name] if rank not in dealt] for name in order}
+            places = _dealt({name: some for name, some in left.items() if some}, takers)
+            dealt.update(*places.values())
+            turns += [places[own]] if own in places else []
+    return turns
 
 
 def _dealt(ranks: Mapping[str, list[int]], counts: Mapping[str, int]) -> dict[str, list[int]]:

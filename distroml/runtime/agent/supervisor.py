@@ -45,7 +45,7 @@ from distroml.runtime.agent.processes.worker_facts import ProtocolViolation
 from distroml.runtime.agent.processes.worker_output import HistorySink, WorkerOutput
 from distroml.runtime.agent.processes.worker_server import WorkerLink, WorkerServer
 from distroml.runtime.agent.protection_log import ProtectionLog
-from distroml.runtime.agent.rehearsals import handovers_of, parts_of
+from distroml.runtime.agent.rehearsals import handovers_of, order_of, parts_of
 from distroml.runtime.checkpoint.replicas.for_workers import ALONE, WorkerReplication
 from distroml.runtime.control import messages as control
 from distroml.runtime.control.barrier import (
@@ -539,9 +539,10 @@ class Supervisor:
                 continue
             access = GpuAccess(state, state.nodes[node], self._settings.unrequested_gpus)
             handovers = handovers_of(job, self._facts_on)
-            for part in parts_of(job, state.nodes, node, spares[job.job_id], handovers):
-                order = part.order(self._next_join(part.job, part.rank, access), handovers)
-                self._workers[job.run_id, part.worker].send_rehearse(order)
+            dealt = parts_of(job, state.nodes, node, spares[job.job_id], handovers)
+            for worker, parts in dealt.items():
+                joins = [self._next_join(part.job, part.rank, access) for part in parts]
+                self._workers[job.run_id, worker].send_rehearse(order_of(parts, joins, handovers))
 
     def _facts_on(self, node: str) -> Iterable[WorkerFact]:
         if node == self._settings.node:

@@ -472,6 +472,8 @@ class Rehearse(Struct, frozen=True, tag=True, kw_only=True):
     """Whether the rank is about to leave."""
     has_device: bool
     """Whether no rank of the job uses the accelerator that the spare would."""
+    later: tuple[Rehearse, ...] = ()
+    """The places that the spare rehearses afterwards, in turn."""
 
 
 class Committed(Struct, frozen=True, tag=True, kw_only=True):

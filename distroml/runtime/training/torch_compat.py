@@ -703,6 +703,10 @@ STATIC_GRAPH: Final = _attribute(Part.IN_PLACE, "DDP._set_static_graph", lambda:
 assume_order = _method(Part.IN_PLACE, "torch.distributed:Reducer._push_all_rebuilt_params")
 """Makes DDP's reducer assume that gradients arrive in parameter order."""
 rebuild_buckets = _method(Part.IN_PLACE, "torch.distributed:Reducer._rebuild_buckets")
+zeros_like_buckets = _method(
+    Part.IN_PLACE, "torch.distributed:Reducer._get_zeros_like_grad_buckets"
+)
+"""Calls ``zeros_like`` on each bucket of DDP's reducer, which a dispatch mode can thereby see."""
 
 
 # --- FSDP1 ---------------------------------------------------------------------------------------------------------

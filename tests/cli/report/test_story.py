@@ -1,7 +1,10 @@
 """The terminal tells a job's story in a few lines, and nothing twice."""
 
+import pytest
+
 from distroml.cli.report.story import Story
 from distroml.cli.report.verdicts import verdict_lines
+from distroml.model.layout.obstacles import NotWarm
 
 JOB = {
     "status": "RUNNING",
@@ -197,6 +200,45 @@ def test_warm_standby_processes_are_told_once_with_their_memory_and_how_to_decli
         [],
     ]
     assert "--env DISTROML_" in text(begun().about(with_standbys(warm, warm), None, 0))
+
+
+def with_spare(*readiness, hosts="abc", why=""):
+    """A job whose ranks have busy GPUs, and whose spare is so far with ranks 0, 1 and so on."""
+    job = with_standbys(*[{"why_no_rehearsal": str(NotWarm.NO_FREE_GPU())}] * len(hosts))
+    first, *later = ({"rank": rank, "readiness": own} for rank, own in enumerate(readiness))
+    return job | {
+        "workers": [one | {"node": host} for one, host in zip(job["workers"], hosts, strict=True)],
+        "current_generation": {"spares": ["z"]},
+        "spares": [first | {"generation": job["generation"], "later": later, "why_cold": why}],
+    }
+
+
+@pytest.mark.parametrize(
+    ("job", "told"),
+    [
+        (with_spare("warm", "warm", "rehearsing"), ""),
+        (with_spare("cold", "cold", "cold"), ""),
+        (with_spare("warm", "warm", "warm"), "a spare is warm for whichever host is lost"),
+        (
+            with_spare("warm", "warm", "cold", why="no room"),
+            "a spare is warm for 2 of 3 hosts (a, b), and not for the others: no room",
+        ),
+        (with_spare("cold", "cold", "cold", why="it sings"), "no spare is warm: it sings"),
+        (
+            with_spare("warm", "cold", hosts="aa", why="no room"),
+            "a spare is warm for 1 of 2 ranks, but for no whole host: no room",
+        ),
+        (
+            with_spare(*["warm"] * 8, hosts="abcdefghi"),
+            "a spare is warm for 8 of 9 hosts (a, b, c, d, e, f, g, h), and not for the others: "
+            "a spare rehearses up to eight hosts, with one rank on each of its slots",
+        ),
+    ],
+)
+def test_beside_a_spare_its_hosts_are_told_once_instead_of_the_busy_gpus(job, told):
+    story = begun()
+    said = text(lines for _ in range(3) for lines in story.about(job, None, 1))
+    assert " ".join(said.split()) == told
 
 
 def test_the_reason_against_a_rehearsal_is_told_once():

@@ -14,6 +14,7 @@ from tests.launcher.launches import TORCHRUN, until
 from tests.launcher.rendezvous.copies import Copies, kill_tree
 from tests.launcher.state.conftest import results_in, updates_in
 from tests.launcher.state.test_frameworks import program_of
+from tests.standin import Host
 from tests.suite.scratch import scratch_directory
 
 SCRIPT = """
@@ -104,11 +105,9 @@ def test_a_spare_rehearses_as_a_host_that_has_received_sigterm():
 @pytest.mark.slow
 @pytest.mark.frameworks
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize(
-    ("lost", "how"), [(1, "standby process that has rehearsed"), (0, "standby process")]
-)
-def test_a_spare_takes_a_lost_hosts_rank_in_place_whichever_it_has_rehearsed(
-    launch, port, tmp_path, lost, how
+@pytest.mark.parametrize("lost", [1, 0])
+def test_a_warm_spare_takes_the_rank_of_whichever_host_is_lost_in_place(
+    launch, port, tmp_path, lost
 ):
     program, variables = program_of("accelerate"), {"OMP_NUM_THREADS": "1"}
     own = {"DISTROML_RUN_KEY": bytes(range(32)).hex(), "XDG_CACHE_HOME": str(tmp_path)}
@@ -122,17 +121,12 @@ def test_a_spare_takes_a_lost_hosts_rank_in_place_whichever_it_has_rehearsed(
     def logged():
         return "".join(hosts[2].worker_logs())
 
-    def is_warm():
-        with hosts[2].client() as client:
-            found = [one["spare"] for one in client.workers()["workers"]]
-        return {"generation": 1, "rank": 1, "readiness": "warm"} in found
-
     hosts[lost].prints("awaits its kill")
-    until(is_warm, 300)
+    until(lambda: "a spare is warm for whichever host is lost" in hosts[0].story, 300)
     until(lambda: all("any one host" in host.story for host in hosts))
     kill_tree(hosts[lost].process.pid)
     start = until(lambda: re.search(r"distroml: (.* takes over|cold start.*)", logged()))[1]
-    assert start == f"the {how} takes over"
+    assert start == "the standby process that has rehearsed takes over"
     for host in (hosts[1 - lost], hosts[2]):
         host.exits(0)
     (
@@ -141,3 +135,77 @@ def test_a_spare_takes_a_lost_hosts_rank_in_place_whichever_it_has_rehearsed(
     outputs = [host.out for host in hosts]
     assert results_in(*outputs) == results_in(calm.out) != []
     assert set(updates_in(*outputs)) == set(updates_in(calm.out))
+
+
+LOOP = """
+    import hashlib
+    import torch
+    import torch.distributed as dist
+    from torch.distributed.fsdp import fully_shard
+
+    import distroml
+
+    device = torch.accelerator.current_accelerator() or "cpu"
+    dist.init_process_group(dist.get_default_backend_for_device(device))
+    torch.manual_seed(0)
+    model = torch.nn.Sequential(*(torch.nn.Linear(131, 131) for _ in range(3))).to(device)
+    model[1].requires_grad_(False)
+    initial = model[2].weight.detach().clone()
+    if sys.argv[1] == "fsdp2":
+        for module in (*model, model):
+            fully_shard(module)
+    else:
+        model = torch.nn.parallel.DistributedDataParallel(model, gradient_as_bucket_view=sys.argv[1] == "views")
+    optimizer = torch.optim.AdamW([one for one in model.parameters() if one.requires_grad])
+    def local(tensor): return getattr(tensor, "_local_tensor", tensor).detach()
+    alias = local([*model.parameters()][0])[1]
+    torch.manual_seed(rank)
+    for step in distroml.steps(8, every=1, model=model, optimizer=optimizer):
+        if step == 5:
+            say(f"rank {rank} waits in {os.getpid()}")
+            wait_for(os.environ["GO"])
+        optimizer.zero_grad(set_to_none=False)
+        model(torch.rand(4, 131).to(device) @ initial + alias).square().mean().backward()
+        optimizer.step()
+    digest = hashlib.sha256(b"".join(local(one).cpu().numpy().tobytes() for one in model.parameters()))
+    say(f"result {rank} {digest.hexdigest()}")
+    sys.stdout.flush()
+    dist.barrier()
+    os._exit(0)  # plain torch may hang as it frees a Gloo group
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(
+    ("layout", "lost", "device"),
+    [("ddp", 0, "cpu"), ("fsdp2", 1, "standin"), ("views", 2, "standin")],
+)
+def test_a_sleeper_continues_a_loop_with_the_same_bits_whichever_host_is_lost(
+    launch, port, tmp_path, layout, lost, device
+):
+    variables = {"OMP_NUM_THREADS": "1", "GO": str(tmp_path / "go"), "PYTHONUNBUFFERED": "1"}
+    own = {"DISTROML_RUN_KEY": bytes(range(32)).hex(), "DISTROML_REHEARSE_AFTER": "0"}
+    line = f"--nnodes 3 --master-addr 127.0.0.1 --master-port {port} --node-rank"
+    gpus = [Host(tmp_path / f"gpu-{at}", 1).environ() if device != "cpu" else {} for at in range(4)]
+    hosts = [
+        launch(f"{line} {at} script.py {layout}", LOOP, env=variables | own | gpus[at])
+        for at in range(4)
+    ]
+    until(lambda: "spare is warm" in hosts[3].story, 400)
+    assert "a spare is warm for whichever host is lost" in hosts[3].story
+    kill_tree(hosts.pop(lost).process.pid)
+    until(lambda: "recovering" in hosts[0].story)
+    (tmp_path / "go").touch()
+    for host in hosts:
+        host.exits(0)
+    pids = [re.findall("waits in (.+)", host.out) for host in hosts]
+    assert [(len(some), len({*some})) for some in pids] == [(2, 1), (2, 1), (1, 1)], hosts[2].err
+    calm = [
+        launch(f"{line} {at} script.py {layout}", LOOP, by=TORCHRUN, env=variables | gpus[at])
+        for at in range(3)
+    ]
+    for host in calm:
+        host.exits(0)
+    ours, theirs = ("".join(host.out for host in run) for run in (hosts, calm))
+    assert sorted(re.findall("result .+", ours)) == sorted(re.findall("result .+", theirs)) != []

@@ -169,7 +169,7 @@ class LocalWorker:
             worker=fact.worker,
             told=self.told,
             rank=(join_sent or fact.spare or fact).rank,
-            rehearses=fact.spare is not None,
+            rehearses=tuple(fact.spare.by_rank) if fact.spare else (),
             joined=fact.generation,
             ranks=dict(self._ranks),
             phase=fact.phase,

@@ -6,6 +6,7 @@ They are harmless in a process that no worker has started.
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from typing import NoReturn
 
 from distroml.model.layout import obstacles
@@ -63,10 +64,24 @@ def is_needed() -> bool:
     return (gate := log.rank().rehearsal) is not None and gate.is_needed
 
 
-def await_release() -> None:
-    """End the rehearsal, and block until this process is a rank, with its generation's environment variables."""
+def await_release(wake: Callable[[], object] = bool) -> None:
+    """End the rehearsal, and block until this process is a rank, with its generation's environment variables.
+
+    ``wake`` is called at the release, before any code of the script's.
+    """
     if (gate := log.rank().rehearsal) is not None:
-        gate.await_release()
+        gate.await_release(wake)
+
+
+def sleeps() -> bool:
+    """Return whether this rehearsal must make room for others while it waits."""
+    gate = log.rank().rehearsal
+    return gate is not None and gate.orders["sleeps"] and not gate.is_needed
+
+
+def is_beside_sleepers() -> bool:
+    """Return whether this rehearsal has had less memory than its rank, because others were waiting on its device."""
+    return (gate := log.rank().rehearsal) is not None and gate.orders["is_beside_sleepers"]
 
 
 def skips_steps() -> bool:

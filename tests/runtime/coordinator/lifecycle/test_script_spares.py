@@ -12,6 +12,7 @@ from distroml.model import commands as c
 from distroml.model.commands.gpus import RegisterGpus, SetGpuState
 from distroml.model.layout.script_facts import (
     Handover,
+    LaterRehearsal,
     Readiness,
     Recovery,
     ScriptFact,
@@ -32,10 +33,19 @@ RECORDED = Handover(server="key@host:1", recording=7)
 
 
 class World(Scene):
-    """A script on two nodes with two ranks each, whose workers follow the real rules of their agents at once."""
+    """A script on ``hosts`` nodes with two ranks each, whose workers follow the real rules of their agents at once."""
 
     def __init__(
-        self, nodes="abc", *, spares=0, gpus=0, whole=False, handover=RECORDED, slots=2, **fields
+        self,
+        nodes="abc",
+        *,
+        spares=0,
+        gpus=0,
+        whole=False,
+        handover=RECORDED,
+        slots=2,
+        hosts=2,
+        **fields,
     ):
         super().__init__(*nodes, slots=slots)
         self.settings = replace(self.settings, whole_nodes=whole)
@@ -48,7 +58,7 @@ class World(Scene):
         self.script = ScriptFact(recovery=recovery, handover=handover)
         for name in nodes if gpus else ():
             self.log.ok(RegisterGpus(node=name, incarnation=1, devices=tuple(devices(name, slots))))
-        resources = Resources(workers=4, nodes=2, spares=spares, gpus_per_worker=gpus)
+        resources = Resources(workers=2 * hosts, nodes=hosts, spares=spares, gpus_per_worker=gpus)
         self.submitted(script="train.py", resources=resources, **fields)
         self.settle()
 
@@ -87,7 +97,7 @@ class World(Scene):
         return "".join(member.node for member in self.job().generation.members)
 
     def spares(self):
-        """The ranks that are rehearsed, by node."""
+        """The ranks that are rehearsed first, by node."""
         found = {
             name: sorted(fact.spare.rank for fact in facts.values() if fact.spare)
             for name, facts in self.facts_on.items()
@@ -97,7 +107,7 @@ class World(Scene):
     def as_rehearsed(self):
         """The ranks whose worker got exactly the place that it had rehearsed."""
         taken = (
-            worker for worker in self.rehearsed if self.joins.get(worker) == self.rehearsed[worker]
+            worker for worker in self.rehearsed if self.joins.get(worker) in self.rehearsed[worker]
         )
         return sorted(self.joins[worker].rank for worker in taken)
 
@@ -112,7 +122,7 @@ class World(Scene):
                 told=fact.generation,
                 joined=fact.generation,
                 rank=(fact.spare or fact).rank,
-                rehearses=fact.spare is not None,
+                rehearses=tuple(fact.spare.by_rank) if fact.spare else (),
                 phase=fact.phase,
                 gpu=fact.gpu,
             )
@@ -145,23 +155,55 @@ class World(Scene):
         job, own = self.job(), self.facts_on[name]
         handovers = handovers_of(job, lambda node: self.facts_on.get(node, {}).values())
         idle = [process for process in self._processes(name) if not process.told]
-        for part in parts_of(job, self.log.state.nodes, name, idle, handovers) if idle else ():
-            spare = SpareFact(
-                generation=job.generation_number, rank=part.rank, readiness=self.readiness
+        for worker, parts in parts_of(job, self.log.state.nodes, name, idle, handovers).items():
+            first, *later = (
+                LaterRehearsal(rank=part.rank, readiness=self.readiness) for part in parts
             )
-            own[part.worker] = fact = replace(own[part.worker], spare=spare)
-            self.rehearsed[part.worker] = self._join(part.job, name, part.rank, fact.gpu)
+            spare = SpareFact(
+                generation=job.generation_number,
+                rank=first.rank,
+                readiness=self.readiness,
+                later=tuple(later),
+            )
+            own[worker] = fact = replace(own[worker], spare=spare)
+            self.rehearsed[worker] = [
+                self._join(part.job, name, part.rank, fact.gpu) for part in parts
+            ]
+
+    def turns(self, name):
+        """The ranks that the spares of a node rehearse in each turn."""
+        return [*zip(*(fact.spare.by_rank for fact in self.facts_on[name].values()), strict=True)]
 
 
 @pytest.mark.parametrize("fields", [{"whole": True}, {"spares": 2}, {"spares": 2, "gpus": 1}])
-@pytest.mark.parametrize(("lost", "ranks", "exact"), [("b", "aacc", [2, 3]), ("a", "ccbb", [])])
-def test_the_spares_take_the_ranks_of_a_lost_host(fields, lost, ranks, exact):
-    world = World(**fields)
-    assert (world.ranks(), world.spares()) == ("aabb", {"c": [2, 3]})
-    guesses = {worker: join.local_rank for worker, join in world.rehearsed.items()}
+@pytest.mark.parametrize(
+    ("lost", "ranks", "exact"),
+    [("a", "ddbbcc", [0, 1]), ("b", "aaddcc", [2, 3]), ("c", "aabbdd", [4, 5])],
+)
+def test_the_spares_have_rehearsed_the_ranks_of_whichever_host_is_lost(fields, lost, ranks, exact):
+    world = World("abcd", hosts=3, **fields)
+    assert (world.ranks(), world.turns("d")) == ("aabbcc", [(4, 5), (2, 3), (0, 1)])
     world.power_off(lost)
     assert (world.ranks(), world.as_rehearsed()) == (ranks, exact)
-    assert {worker: world.joins[worker].local_rank for worker in guesses} == guesses
+
+
+@pytest.mark.parametrize(("lost", "taker"), [("a", "l"), ("b", "k"), ("c", "l")])
+def test_two_spare_hosts_share_out_more_than_eight_hosts(lost, taker):
+    world = World("abcdefghijkl", hosts=10, whole=True)
+    turns = {name: [first // 2 for first, _ in world.turns(name)] for name in "kl"}
+    assert turns == {"k": [9, 7, 5, 3, 1, 8, 6, 4], "l": [8, 6, 4, 2, 0, 9, 7, 5]}
+    at = world.ranks().index(lost)
+    world.power_off(lost)
+    assert (world.ranks()[at], world.as_rehearsed()) == (taker, [at, at + 1])
+
+
+def test_a_spare_keeps_its_ranks_when_the_one_beside_it_is_replaced():
+    world = World(whole=True)
+    lost, stays = world.facts_on["c"]
+    del world.facts_on["c"][lost]
+    world.settle()
+    assert [*world.facts_on["c"][stays].spare.by_rank] == [3, 1]
+    assert world.turns("c") == [(3, 2), (1, 0)]
 
 
 @pytest.mark.parametrize("fields", [{"whole": True}, {"spares": 4}])

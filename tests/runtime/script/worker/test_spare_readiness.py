@@ -7,7 +7,8 @@ import pytest
 
 from distroml.model.layout.script_facts import Handover, Readiness
 from distroml.runtime.script.worker.processes.program import Launch, Recording
-from distroml.runtime.script.worker.spares import spare
+from distroml.runtime.script.worker.processes.standby.rehearsal import RehearsalSlot
+from distroml.runtime.script.worker.spares import spare, turn
 from distroml.runtime.script.worker.spares.handover import Notes, checksum_of
 
 ORDERED, NEWER = Recording(b"ordered", {}), Recording(b"newer", {})
@@ -22,7 +23,9 @@ def test_notes_that_are_newer_than_the_order_do_not_make_a_spare_give_up(
     """The launch declines rehearsals, so a spare that has the ordered recording has nothing to wait for."""
     (tmp_path / "workers/0").mkdir(parents=True)
     context = MagicMock(**{"plan.run_dir": tmp_path, "plan.worker": 0, "orders.has_join": False})
-    context.plan.spec.in_place, context.manager.standby.rehearsal.recording = False, None
+    context.plan.spec.in_place, context.manager.standby.fact = False, None
+    context.manager.standby.new_rehearsal.return_value = RehearsalSlot(tmp_path)
+    context.orders.rehearse.later = ()
     context.manager.launch_of.return_value = Launch(["python", "train.py"], {}, tmp_path)
     context.orders.rehearse.handover = Handover(server="", recording=checksum_of(ORDERED))
 
@@ -34,7 +37,7 @@ def test_notes_that_are_newer_than_the_order_do_not_make_a_spare_give_up(
 
     context.alarm.wait.side_effect = finish_download_and_then_join
     monkeypatch.setattr(spare, "replace", lambda join, **_: join)
-    monkeypatch.setattr(spare, "fetch_notes", lambda *_: Notes(b"", None, fetched))
-    monkeypatch.setattr(spare.transfer, "fetch", lambda *_: None)
+    monkeypatch.setattr(turn, "fetch_notes", lambda *_: Notes(b"", None, fetched))
+    monkeypatch.setattr(turn.transfer, "fetch", lambda *_: None)
     spare.Spare(context).wait()
     assert context.link.progress.call_args.args[0].spare.readiness is readiness

@@ -17,8 +17,9 @@ WORDS = "fsdp 50"
 
 async def until_warm(run, rank):
     def is_warm(listed):
-        return {"generation": 1, "rank": rank, "readiness": "warm"} in [
-            worker["spare"] for worker in listed["workers"]
+        spares = filter(None, (worker["spare"] for worker in listed["workers"]))
+        return (1, rank, "warm") in [
+            (one["generation"], one["rank"], one["readiness"]) for one in spares
         ]
 
     await run.cluster.until(run.client.workers, is_warm, "a warm spare", timeout_s=PATIENCE_S)

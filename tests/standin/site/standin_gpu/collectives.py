@@ -247,7 +247,7 @@ class Communicator(c10d.ProcessGroup):
         (reduction,) = (one for name, one in _REDUCTIONS.items() if operation == name)
         return self._launch(_Kernel(sends, [(output, 0)], reduction))
 
-    def barrier(self, options=None) -> Work:
+    def barrier(self, opts=None) -> Work:
         work = self.allreduce([torch.zeros(1, device=self._device)])
         work.wait()
         torch.accelerator.synchronize()

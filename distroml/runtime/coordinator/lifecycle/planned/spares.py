@@ -1,6 +1,6 @@
 """The spares of a script: how many it gets, where they wait, and which ranks they take. Pure.
 
-A rehearsal takes long and fits one rank, so these spares stay together, and outlast the generations that do not use them.
+Rehearsals take long, so these spares stay together, and outlast the generations that do not use them.
 The agents choose whom they rehearse (``agent.rehearsals``).
 """
 
@@ -70,10 +70,14 @@ def completed(
     return tuple(spares), tuple(gpus)
 
 
-def worth(spare: SpareFact | None, held: Set[int]) -> tuple[bool, bool]:
-    """Return a key by which the best spare for a recovery is the largest, given the ranks that survivors hold."""
-    is_useful = spare is not None and spare.rank not in held
-    return is_useful, spare is not None and is_useful and spare.readiness is Readiness.WARM
+def worth(spare: SpareFact | None, held: Set[int]) -> tuple[bool, bool, int]:
+    """Return a key by which the best spare for a recovery is the largest, given the ranks that survivors hold.
+
+    Among those that are not warm, the one whose turn comes earliest is furthest.
+    """
+    turns = enumerate(spare.by_rank.items() if spare else ())
+    useful = {turn: readiness for turn, (rank, readiness) in turns if rank not in held}
+    return bool(useful), Readiness.WARM in useful.values(), -min(useful, default=0)
 
 
 def as_rehearsed(placement: Placement, prepared: Sequence[tuple[str, WorkerFact]]) -> Placement:
@@ -83,9 +87,10 @@ def as_rehearsed(placement: Placement, prepared: Sequence[tuple[str, WorkerFact]
     for rank in placement.joining:
         place = placement.members[rank].node, placement.gpus[rank] if placement.gpus else ""
         rehearsed = (
-            fact.spare.rank
+            number
             for node, fact in prepared
-            if fact.spare and (node, fact.gpu) == place and fact.spare.rank in left
+            if fact.spare and (node, fact.gpu) == place
+            for number in left.intersection(fact.spare.by_rank)
         )
         if (number := min(rehearsed, default=None)) is None:
             return placement

@@ -109,12 +109,24 @@ class StandbyOrders(Struct, frozen=True, kw_only=True):
     has_device: bool = False
     """Whether a rehearsal may use an accelerator."""
     skips_steps: bool = False
+    sleeps: bool = False
+    """Whether a rehearsal gives back the memory of its weights while it waits."""
+    is_beside_sleepers: bool = False
+    """Whether others that have done so share its device."""
     has_input: bool = False
     """Whether the rank has a standard input, which the process gets only at its release."""
     runs_script: bool = True
     """Whether it may run the top of the script. Otherwise it only preloads."""
     left_out: list[str] = []
     """The modules that it must not preload."""
+
+
+class Sharing(Struct, frozen=True, kw_only=True):
+    """How a spare's rehearsal shares its device with those of the other turns. ``StandbyOrders`` has the fields too."""
+
+    has_device: bool = False
+    sleeps: bool = False
+    is_beside_sleepers: bool = False
 
 
 class Recording(Struct, frozen=True):
@@ -280,7 +292,7 @@ class Program:
             self._spawn_held(orders, imports.fileno())
         self.yield_to_rank(MAX_YIELDING_S)
 
-    def rehearse(self, recording: Recording, *, has_device: bool, skips_steps: bool) -> None:
+    def rehearse(self, recording: Recording, sharing: Sharing, *, skips_steps: bool) -> None:
         """Spawn the script as a standby process that rehearses. It blocks when it needs the other ranks' state.
 
         Raises:
@@ -293,8 +305,8 @@ class Program:
         orders = StandbyOrders(
             command=self.launch.command,
             variables=variables,
-            has_device=has_device,
             skips_steps=skips_steps,
+            **msgspec.structs.asdict(sharing),
         )
         self._spawn_held(orders)
 

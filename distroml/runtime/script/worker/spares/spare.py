@@ -1,69 +1,32 @@
-"""A script's worker before its first rank. It keeps two standby processes, and reports nothing but their readiness.
+"""A script's worker before its first rank. It keeps standby processes, and reports nothing but their readiness.
 
-One rehearses as the rank that the agent names, and is used only in exactly that place. The other is a plain one that has
-not been told its rank, and saves the imports in any place.
+One rehearses as each rank that the agent names, and is used only in exactly that place. A plain one has not been told its
+rank, and saves the imports in any place.
 """
 
 from __future__ import annotations
 
 import contextlib
-import threading
+import signal
+from collections.abc import Collection
 from pathlib import Path
-from typing import Final
 
 from msgspec.structs import replace
 
 from distroml.errors import DistroMLError
-from distroml.model.layout.script_facts import Readiness, SpareFact
+from distroml.model.layout.script_facts import LaterRehearsal, Readiness, SpareFact
 from distroml.model.reports import WorkerPhase
 from distroml.runtime.control.messages import Join, Rehearse
 from distroml.runtime.control.worker_side.error_text import summary_of
 from distroml.runtime.control.worker_side.link import Position
 from distroml.runtime.script.inside.injected import line
-from distroml.runtime.script.worker.compiled import transfer
 from distroml.runtime.script.worker.context import POLL_S, WorkerContext
-from distroml.runtime.script.worker.processes.program import Launch
+from distroml.runtime.script.worker.processes.descendants import send
+from distroml.runtime.script.worker.processes.program import Launch, Sharing
 from distroml.runtime.script.worker.processes.standby.log_lines import log_line
 from distroml.runtime.script.worker.progress.staying import as_script_sees
-from distroml.runtime.script.worker.spares.handover import Notes, checksum_of, fetch_notes
+from distroml.runtime.script.worker.spares.turn import Interrupted, Turn
 from distroml.runtime.workspace.workdir.layout import RunDirectory
-
-MAX_FETCHES: Final = 3
-RETRY_S: Final = 2.0
-
-
-class _Interrupted(Exception):
-    """The worker has been given a rank, or a download is no longer wanted."""
-
-
-class _Download:
-    """A background thread that fetches a rank's notes and compiled files, so that a silent host delays nothing."""
-
-    def __init__(self, run: RunDirectory, order: Rehearse) -> None:
-        self.source = _source(order)
-        self.notes: Notes | None = None
-        self.has_failed = False
-        self._is_cancelled = threading.Event()
-        place = run, order.handover.server, order.join.rank
-        threading.Thread(target=self._run, args=place, name="spare", daemon=True).start()
-
-    def cancel(self) -> None:
-        self._is_cancelled.set()
-
-    def _check(self) -> None:
-        if self._is_cancelled.is_set():
-            raise _Interrupted
-
-    def _run(self, run: RunDirectory, server: str, rank: int) -> None:
-        for _ in range(MAX_FETCHES):
-            with contextlib.suppress(OSError, ValueError, _Interrupted):
-                notes = fetch_notes(server, rank)
-                transfer.fetch(run, server, rank, self._check)
-                self.notes = notes
-                return
-            if self._is_cancelled.wait(RETRY_S):
-                break
-        self.has_failed = True
 
 
 class Spare:
@@ -76,16 +39,19 @@ class Spare:
             context.plan.run_dir, "workers", str(context.plan.worker), line.IMPORTS
         )
         self._order: Rehearse | None = None
-        self._launch: Launch | None = None
-        self._download: _Download | None = None
+        self._turns: dict[int, Turn] = {}
+        """The turns by rank, in their order."""
         self._has_imports = False
         self._position = Position(0, WorkerPhase.SPARE, step=0, epoch=0)
 
     def wait(self) -> None:
-        """Prepare until there is a rank to take. An error only ends the preparation, and recurs then if it matters."""
-        context = self._context
+        """Prepare until there is a rank to take. An error only ends the preparation, and recurs then if it matters.
+
+        At the return, only the process that has rehearsed as that rank is left, so it finds its memory free when it wakes.
+        """
+        context, standby = self._context, self._manager.standby
         context.link.phase(self._position)
-        with contextlib.suppress(_Interrupted):
+        with contextlib.suppress(Interrupted):
             try:
                 self._manager.install(self._check)
                 while True:
@@ -93,109 +59,134 @@ class Spare:
                     self._pause()
             except (DistroMLError, OSError, ValueError) as error:
                 log_line(f"this spare has prepared nothing: {summary_of(error)}")
-                self._manager.standby.dismiss("its spare could not prepare")
-                self._manager.standby.rehearsal.forget()
+                standby.dismiss("its spare could not prepare")
+                self._keep(())
                 self._manager.kill()
                 while True:
                     self._order = context.orders.rehearse
-                    self._report(Readiness.COLD)
+                    self._report({}, summary_of(error))
                     self._pause()
-        if self._download is not None:
-            self._download.cancel()
-        self._manager.kill()  # an installer may be running
-        if not suits(self._order, context.orders.wait_for_join(after=0)):
-            self._manager.standby.rehearsal.forget()
+        join = context.orders.wait_for_join(after=0)
+        if (turn := self._turns.get(join.rank)) is not None:
+            turn.stop_fetching()
+            standby.rehearsal = turn.rehearsal
+            self._take_role(turn.order)  # its launch is compared before the ranks tell their roles
+        self._keep([join.rank] if suits(self._order, join) else [])
+        self._manager.kill()  # an installer may be running, and the others' children may be left
 
     def _check(self) -> None:
         if self._context.orders.has_join:
-            raise _Interrupted
+            raise Interrupted
 
     def _pause(self) -> None:
         self._check()
         self._context.alarm.wait(POLL_S)
         self._check()
 
-    def _follow(self, order: Rehearse | None) -> Readiness:
-        """Bring the standby processes in line with the agent's order."""
-        manager, standby = self._manager, self._manager.standby
+    def _follow(self, order: Rehearse | None) -> dict[int, Readiness]:
+        """Bring the standby processes in line with the agent's order, and return how far each rank's rehearsal is."""
+        manager = self._manager
         if order is None or not manager.wants_standby:
             self._order = order
-            return Readiness.COLD
+            return {}
         if order is not self._order:
             self._take(order)
-        launch, download = self._launch, self._download
-        assert launch is not None
-        assert download is not None
-        if not launch.runs_python:
-            return Readiness.COLD
-        if (notes := download.notes) is not None:
-            if not self._has_imports:
-                self._imports.write_bytes(notes.imports_for(launch))
-                self._has_imports = True
-            is_current = checksum_of(notes.recording) == order.handover.recording
-            if notes.recording and is_current and line.REHEARSES in launch.environment:
-                standby.rehearsal.adopt(notes.recording)
-            # Notes that are newer than the order are fetched again with the next one.
-            download.notes = None
-            download.has_failed = is_current and standby.rehearsal.recording is None
+        turns = [*self._turns.values()]
+        first = turns[0]
+        if not first.launch.runs_python:
+            return {}
+        readiness: dict[int, Readiness] = {}
+        for turn in turns:
+            is_next = Readiness.REHEARSING not in readiness.values()
+            if turn is first or (is_next and turn.order.handover.recording is not None):
+                self._fetch(turn)
+            is_due = turn is not first or order.is_urgent or turn.rehearsal.is_due(turn.launch)
+            sharing = Sharing(
+                has_device=turn.order.has_device,
+                sleeps=len(turns) > 1,
+                is_beside_sleepers=any(other.rehearsal.program for other in turns),
+            )
+            may_start = is_next and is_due and not any(other.is_under_way for other in turns)
+            readiness[turn.order.join.rank] = turn.follow(sharing, may_start=may_start)
         if self._has_imports:
-            standby.maintain_unplaced(launch, self._imports, manager.folder.code)
-        if standby.rehearsal.recording is None:
-            is_coming = order.handover.recording is not None and not download.has_failed
-            return Readiness.REHEARSING if is_coming else Readiness.COLD
-        standby.rehearsal.maintain_spare(
-            launch, is_urgent=order.is_urgent, has_device=order.has_device
-        )
-        if standby.rehearsal.is_warm(launch):
-            return Readiness.WARM
-        return Readiness.COLD if standby.rehearsal.obstacle else Readiness.REHEARSING
+            manager.standby.maintain_unplaced(first.launch, self._imports, manager.folder.code)
+        return readiness
+
+    def _fetch(self, turn: Turn) -> None:
+        if (notes := turn.fetch()) is not None and not self._has_imports:
+            self._imports.write_bytes(notes.imports_for(turn.launch))
+            self._has_imports = True
 
     def _take(self, order: Rehearse) -> None:
-        """Prepare for a new order, and drop the rehearsal unless it still fits."""
-        manager, before, join = self._manager, self._order, order.join
-        rehearsal = manager.standby.rehearsal
-        if before is None or _recorded(before) != _recorded(order):
-            rehearsal.forget()
-        self._order = order
+        """Prepare for a new order, and keep the rehearsals that still fit."""
+        manager, orders = (
+            self._manager,
+            {wanted.join.rank: wanted for wanted in (order, *order.later)},
+        )
         manager.prepare_spare(self._check)
-        if (launcher := manager.launcher) is not None:
+        self._order = order
+        self._keep(orders)
+        for rank, wanted in orders.items():
+            launch = self._launch_of(wanted)
+            turn = self._turns.pop(rank, None)
+            self._turns[rank] = turn or Turn(
+                self._run, manager.standby.new_rehearsal(), wanted, launch
+            )
+            self._turns[rank].update(wanted, launch)
+        manager.standby.rehearsal = self._turns[order.join.rank].rehearsal
+
+    def _take_role(self, order: Rehearse) -> None:
+        join = order.join
+        if (launcher := self._manager.launcher) is not None:
             own = launcher.greeting.role
             launcher.learn_roles([own if role is None else role for role in order.roles], join.rank)
             launcher.bind(join.local_rank)
+
+    def _launch_of(self, order: Rehearse) -> Launch:
+        self._take_role(order)
+        join = order.join
         if self._context.plan.spec.in_place:
             join = as_script_sees(join, order.local_ranks)
-        self._launch = manager.launch_of(replace(join, host=join.host or self._context.plan.host))
-        is_needed = rehearsal.recording is None
-        if self._download is None or (is_needed and self._download.source != _source(order)):
-            if self._download is not None:
-                self._download.cancel()
-            self._download = _Download(self._run, order)
+        return self._manager.launch_of(replace(join, host=join.host or self._context.plan.host))
 
-    def _report(self, readiness: Readiness) -> None:
-        order = self._order
-        spare = None
+    def _keep(self, ranks: Collection[int]) -> None:
+        """End the turns of all other ranks. Their processes are killed together, since each takes a while to exit."""
+        ended = [self._turns.pop(rank) for rank in [*self._turns] if rank not in ranks]
+        for turn in ended:
+            turn.stop_fetching()
+            if (program := turn.rehearsal.program) is not None and program.exit_code() is None:
+                send(program.tree(), signal.SIGKILL)
+        for turn in ended:
+            turn.rehearsal.forget()
+
+    def _report(self, readiness: dict[int, Readiness], why_cold: str = "") -> None:
+        order, spare = self._order, None
+        slots = [turn.rehearsal for turn in self._turns.values()]
         if order is not None:
-            spare = SpareFact(
-                generation=order.join.generation, rank=order.join.rank, readiness=readiness
+            ranks = [wanted.join.rank for wanted in (order, *order.later)]
+            first, *later = (
+                LaterRehearsal(rank=rank, readiness=readiness.get(rank, Readiness.COLD))
+                for rank in ranks
             )
-        position = self._position._replace(spare=spare, standby=self._manager.standby.fact)
+            spare = SpareFact(
+                generation=order.join.generation,
+                rank=first.rank,
+                readiness=first.readiness,
+                later=tuple(later),
+                why_cold=next((str(slot.obstacle) for slot in slots if slot.obstacle), why_cold),
+            )
+        if (standby := self._manager.standby.fact) is not None:
+            later_bytes = sum(slot.held_bytes for slot in slots[1:])
+            standby = replace(standby, memory_bytes=standby.memory_bytes + later_bytes)
+        position = self._position._replace(spare=spare, standby=standby)
         if position != self._position:
             self._position = position
             self._context.link.progress(position)
 
 
 def suits(order: Rehearse | None, join: Join) -> bool:
-    """Return whether the recording of a spare's last order is that of the rank which it gets.
+    """Return whether the recordings of a spare's last order are those of the generation before the one that it joins.
 
     In a generation that the spare has not seen running, all ranks may have restarted and recorded anew.
     """
-    rehearsed = None if order is None else (order.join.rank, order.join.generation + 1)
-    return rehearsed == (join.rank, join.generation)
-
-
-def _recorded(order: Rehearse) -> tuple[int, int | None]:
-    return order.join.rank, order.handover.recording
-
-
-def _source(order: Rehearse) -> tuple[str, int, int | None]:
-    return order.handover.server, *_recorded(order)
+    return order is not None and order.join.generation + 1 == join.generation

@@ -22,6 +22,7 @@ from distroml.runtime.script.worker.processes.addresses import Offer, given_up
 from distroml.runtime.script.worker.processes.alarm import Alarm
 from distroml.runtime.script.worker.processes.manager import ProcessManager
 from distroml.runtime.script.worker.processes.program import Program
+from distroml.runtime.script.worker.processes.standby.log_lines import tell_host
 
 PATIENCE_S, PATIENCE_STEPS = 10.0, 3
 """How long a survivor may take to its boundary: these seconds, and as many of its steps."""
@@ -138,6 +139,9 @@ class WarmRecovery:
             and (self._given_up or any(offer.is_warm for offer in offers))
         ):
             say(f"distroml: all ranks restart, since {obstacle}")
+        if obstacle and offers[join.rank].is_warm and self._manager.launch is None:
+            text = f"this spare was warm, but must restart with all other ranks, since {obstacle}"
+            tell_host(self._manager.launch_of(join), text)
         return self.is_under_way
 
     def begin(self) -> None:

@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from distroml.runtime.script.inside.injected.line import IMPORTS
-from distroml.runtime.script.worker.processes.program import Recording
+from distroml.runtime.script.worker.processes.program import Recording, Sharing
 from distroml.runtime.script.worker.processes.standby.slot import StandbySlot
 from tests.runtime.script.worker.processes.scenes import python_without_ptrace, until
 
@@ -139,7 +139,7 @@ def waiting(scene, source, kind):
     if kind != "rehearsal":
         return scene.standing_by(source)
     program = scene.program(source)
-    program.rehearse(Recording(b"", {}), has_device=False, skips_steps=False)
+    program.rehearse(Recording(b"", {}), Sharing(), skips_steps=False)
     until(lambda: program.listen() or program.is_warm, "it is warm")
     return program
 

@@ -31,6 +31,7 @@ from distroml.runtime.script.inside.restore.replay.collectives.operation import 
 from distroml.runtime.script.inside.restore.replay.loop import Loop, ResumePoint
 from distroml.runtime.script.inside.restore.replay.member import Member
 from distroml.runtime.script.inside.restore.replay.recovery.holdings import WORLD
+from distroml.runtime.script.inside.state import sleep
 from distroml.runtime.script.inside.state.capture import pickling
 from distroml.runtime.script.inside.state.inventory import Inventory
 from distroml.runtime.script.inside.state.logs.keeper import Logs
@@ -139,8 +140,9 @@ class Session:
     def _end_rehearsal(self) -> None:
         """If this process rehearses, wait until a rank is lost, and meet the survivors."""
         if self._recording is not None and (loop := self.active_loop) is not None:
-            loop.member.holdings.reserve.touch(self._recording.state_sizes, rehearsal.is_needed)
-            rehearsal.await_release()
+            sizes = () if rehearsal.sleeps() else self._recording.state_sizes
+            loop.member.holdings.reserve.touch(sizes, rehearsal.is_needed)
+            sleep.until_replayed(list(self.wrappers))
             self._recording = None
             self._meet_through(loop.member, os.environ.get(ADDRESS_VARIABLE, ""), None)
 

@@ -45,7 +45,7 @@ class Originals:
 
     def __init__(self, roots: Roots) -> None:
         self._memories = {
-            place: (weakref.ref(_storage_of(tensor)), _span_of(tensor))
+            place: (weakref.ref(_storage_of(tensor)), _part_of(tensor))
             for place, tensor in tensors_in(roots).items()
             if place[0] != OPTIMIZERS or "params" not in place
         }
@@ -94,8 +94,8 @@ class Originals:
             return False
         if not _has_memory(tensor := _local(tensor)):
             return False
-        storage, span = self._memories[place]
-        return storage() is _storage_of(tensor) and span == _span_of(tensor)
+        storage, part = self._memories[place]
+        return storage() is _storage_of(tensor) and part == _part_of(tensor)
 
 
 class Targets:
@@ -261,6 +261,12 @@ def _sharding_of(tensor: Any) -> object:
 
 def _storage_of(tensor: Tensor) -> torch.UntypedStorage:
     return _local(tensor).untyped_storage()
+
+
+def _part_of(tensor: Tensor) -> object:
+    """Return where a tensor lies in its storage, which has another address after a ``sleep``."""
+    local = _local(tensor)
+    return local.storage_offset(), local.dtype, local.shape, local.stride()
 
 
 def _span_of(tensor: Tensor) -> object:

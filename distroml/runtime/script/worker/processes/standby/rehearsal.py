@@ -5,6 +5,7 @@ It can only continue from the other ranks' state. The plain standby process ther
 
 from __future__ import annotations
 
+import contextlib
 import math
 import time
 from collections import deque
@@ -17,7 +18,7 @@ from distroml.common.host.memory import claims
 from distroml.common.host.usage import memory_in_use
 from distroml.errors import InvalidSpec
 from distroml.model.layout.obstacles import NotWarm, Obstacle
-from distroml.runtime.script.worker.processes.program import Launch, Program, Recording
+from distroml.runtime.script.worker.processes.program import Launch, Program, Recording, Sharing
 from distroml.runtime.script.worker.processes.standby import room
 from distroml.runtime.script.worker.processes.standby.devices import uses_accelerator
 from distroml.runtime.script.worker.processes.standby.log_lines import log_line
@@ -30,7 +31,7 @@ MAX_STARTS = 3
 
 
 class RehearsalSlot:
-    """The manager of a worker's rehearsing process, of which there is at most one.
+    """The manager of the process that rehearses as one rank. A spare has one for each of its turns.
 
     Args:
         root: the parent of the run's program directories.
@@ -49,6 +50,8 @@ class RehearsalSlot:
         """Whether the script's steps have failed in a rehearsal. Its setup alone is still worth rehearsing."""
         self._bar: Obstacle | None = None
         self._watchdog: Watchdog | None = None
+        self._claim_asleep: claims.Claim | None = None
+        """What a process that sleeps claims once it is warm. It wakes only when the other sleepers are gone."""
         self.killed_pids: deque[int] = deque(maxlen=MAX_STARTS)
         """The last processes that a watchdog has killed, and which therefore explain none of the kernel's kills."""
 
@@ -92,23 +95,23 @@ class RehearsalSlot:
         self.recording, self._starts, self.obstacle = recording, 0, None
         self._trains_since_s = self._trains_since_s or time.monotonic()
 
-    def maintain_spare(self, launch: Launch, *, is_urgent: bool, has_device: bool) -> None:
-        """Start the rehearsal against the adopted recording when it is due, or at once if ``is_urgent``."""
+    def maintain_spare(self, launch: Launch, sharing: Sharing, *, may_start: bool) -> None:
+        """Start the rehearsal against the adopted recording if it ``may_start``, and end one for another place."""
         if self.program is not None and self.program.launch != launch:
             self.dismiss()
             self._starts = 0
-        may_start = self.program is None and self._starts < MAX_STARTS
-        if self.recording and may_start and (is_urgent or self.is_due(launch)):
-            self.start(launch, self.recording, has_device=has_device)
+        if self.recording and may_start and self.program is None and self._starts < MAX_STARTS:
+            self.start(launch, self.recording, sharing)
 
-    def start(self, launch: Launch, recording: Recording, *, has_device: bool = False) -> None:
-        """Begin a rehearsal if the host has the memory. With ``has_device``, it stands in for no rank of this host."""
+    def start(self, launch: Launch, recording: Recording, sharing: Sharing | None = None) -> None:
+        """Begin a rehearsal if the host has the memory. With a device, it stands in for no rank of this host."""
+        sharing = sharing or Sharing()
         if self._bar:
             self._give_up(self._bar)
             return
         self._starts += 1
         limits, environment = capacity(), launch.environment
-        ranks = 0 if has_device else int(environment.get("LOCAL_WORLD_SIZE", 1))
+        ranks = 0 if sharing.has_device else int(environment.get("LOCAL_WORLD_SIZE", 1))
         needs = room.needs_of(recording.peak_bytes, ranks, memory_in_use(limits))
         try:
             with claims.claims_in(self._root) as others:
@@ -116,9 +119,10 @@ class RehearsalSlot:
                     self._give_up(obstacle)
                     return
                 self.program = program = Program(launch, self._root)
-                program.rehearse(recording, has_device=has_device, skips_steps=self._skips_steps)
+                program.rehearse(recording, sharing, skips_steps=self._skips_steps)
                 claim = claims.Claim(program.pid, needs.peak_bytes, room.group_of(limits))
                 claims.add(program.generation_lock.directory, claim)
+                self._claim_asleep = replace(claim, expected_bytes=0) if sharing.sleeps else None
             is_paced = rehearsal_delay_s(environment) > 0
             program.yield_to_rank(math.inf)
             self._watchdog = Watchdog(
@@ -186,6 +190,9 @@ class RehearsalSlot:
             self._has_failed(program, obstacle)
         elif program.is_warm and not was_warm:
             log_line("a standby process has rehearsed, and is warm")
+            if self._claim_asleep is not None:
+                with contextlib.suppress(OSError), claims.claims_in(self._root):
+                    claims.add(program.generation_lock.directory, self._claim_asleep)
 
     def _has_failed(self, program: Program, obstacle: Obstacle) -> None:
         """Try again without steps if a loop has failed in those, and otherwise give up."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import time
 from collections.abc import Collection
 from pathlib import Path
@@ -16,7 +15,7 @@ from distroml.model.reports import Standby
 from distroml.runtime.script.inside.injected import line
 from distroml.runtime.script.worker.processes.descendants import own_memory_bytes
 from distroml.runtime.script.worker.processes.program import Launch, Program
-from distroml.runtime.script.worker.processes.standby.log_lines import log_line
+from distroml.runtime.script.worker.processes.standby.log_lines import log_line, tell_host
 from distroml.runtime.script.worker.processes.standby.rehearsal import RehearsalSlot
 from distroml.runtime.script.worker.progress.failure import end_of_file, last_traceback
 from distroml.runtime.script.worker.progress.pipe import Held
@@ -61,6 +60,10 @@ class StandbySlot:
         self.rehearsal = RehearsalSlot(root)
         self._is_rehearsal_due = self._has_told_unguarded = False
         self._holds: list[Held] = []
+
+    def new_rehearsal(self) -> RehearsalSlot:
+        """Return a further slot for a spare, which ends its process or makes it this one's ``rehearsal``."""
+        return RehearsalSlot(self._root)
 
     @property
     def fact(self) -> Standby | None:
@@ -210,10 +213,7 @@ def _tell_unguarded(program: Program) -> None:
         "standby processes only import torch and run none of your code, "
         f"so a restart takes longer: {program.why_unguarded}"
     )
-    log_line(text)
-    if program.launch.streams and program.launch.environment.get("LOCAL_RANK", "0") == "0":
-        with contextlib.suppress(OSError):
-            os.write(program.launch.streams[2], f"distroml-run: {text}\n".encode())
+    tell_host(program.launch, text)
 
 
 def _held_bytes(program: Program) -> int:

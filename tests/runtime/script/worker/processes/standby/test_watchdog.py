@@ -12,7 +12,7 @@ from distroml.common.host.capacity import capacity
 from distroml.common.host.memory import claims
 from distroml.common.host.process_tree import state_of
 from distroml.runtime.script.worker.processes.descendants import cpu_time_s
-from distroml.runtime.script.worker.processes.program import Launch, Recording
+from distroml.runtime.script.worker.processes.program import Launch, Recording, Sharing
 from distroml.runtime.script.worker.processes.standby import pacing, room, watchdog
 from distroml.runtime.script.worker.processes.standby.rehearsal import RehearsalSlot
 
@@ -29,7 +29,7 @@ def start(tmp_path):
     def start(code, peak_bytes=0):
         launch = Launch([sys.executable, "-c", code], dict(os.environ, WORLD_SIZE="64"), tmp_path)
         slots.append(slot := RehearsalSlot(tmp_path / "programs"))
-        slot.start(launch, Recording(b"", {}, peak_bytes), has_device=True)
+        slot.start(launch, Recording(b"", {}, peak_bytes), Sharing(has_device=True))
         return slot, lambda: slot.is_warm(launch)
 
     yield start

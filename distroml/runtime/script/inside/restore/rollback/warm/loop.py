@@ -24,6 +24,7 @@ from distroml.runtime.script.inside.restore.rollback.kept.starts.review import e
 from distroml.runtime.script.inside.restore.rollback.training import Training
 from distroml.runtime.script.inside.restore.rollback.warm.orders import HOLD_S, Orders
 from distroml.runtime.script.inside.restore.rollback.warm.rejoined import Rejoined, restart
+from distroml.runtime.script.inside.state import sleep
 from distroml.runtime.script.inside.state.capture import shards
 from distroml.runtime.script.inside.state.inventory import Inventory
 from distroml.runtime.script.inside.state.inventory.hooks import Hooks
@@ -177,7 +178,7 @@ class WarmLoop:
         self._objects.note_use()
         tracking.rewind_all()
         if self._training is None:
-            rehearsal.await_release()
+            sleep.until_restored(self._state.modules, self._state.optimizers)
         else:
             assert self._orders is not None
             self._remove_hooks()

@@ -18,6 +18,7 @@ from distroml.runtime.script.inside.injected.hooks.imports import without_collec
 from distroml.runtime.script.inside.restore.rollback.plans import RankInfo
 from distroml.runtime.script.inside.restore.rollback.training import Training
 from distroml.runtime.script.inside.restore.rollback.warm.first_step import FirstStep
+from distroml.runtime.script.inside.state import sleep
 
 
 def restart(obstacle: Obstacle) -> NoReturn:
@@ -61,6 +62,8 @@ class Rejoined(Training):
         # Loading makes many short-lived objects, for which the collector would walk all imports.
         with without_collections():
             step = super().resume(step, position)
+        if obstacle := sleep.why_not_restored(self._state.optimizers):
+            restart(obstacle)
         self._has_resumed = True
         return step
 
