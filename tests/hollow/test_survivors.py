@@ -5,7 +5,7 @@ import signal
 import pytest
 
 from tests.hollow.building import python
-from tests.hollow.runs import FAULT_STEP, ONE_HOST, TWO_HOSTS
+from tests.hollow.runs import FAULT_STEP, ONE_HOST, TWO_HOSTS, WAIT_S
 from tests.launcher.launches import TORCHRUN, until
 from tests.launcher.rendezvous.copies import kill_tree
 
@@ -127,6 +127,15 @@ def test_ranks_that_cannot_stay_restart_after_a_failed_link(start, habits, varia
     assert restart(run), run.out + run.err
     assert "lost the connection to a peer" in run.story
     assert {call.blocking for call in run.network.calls("connect")} == {bool(variables)}
+
+
+def test_a_link_that_fails_again_at_once_is_not_blamed_on_the_survivors(start):
+    run = start("--max-restarts 2 script.py", SCRIPT, ONE_HOST)
+    run.reaches_fault_step()
+    run.hosts[0].cut_link()
+    run.disturb()
+    until(lambda: run.story.count("recovering") == 2, WAIT_S)
+    assert "warm process" not in run.story
 
 
 EXCHANGES = """

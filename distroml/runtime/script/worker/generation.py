@@ -610,7 +610,7 @@ class Membership:
         error = (end.error or end.last_line or f"exit code {exit_code}") if exit_code > 0 else ""
         refusal = self._survival.give_up_rehearsals()
         if not refusal and self._is_on_trial:
-            refusal = self._context.warm.give_up_if_failed(program, exit_code, error)
+            refusal = self._context.warm.give_up_if_failed(program, exit_code, error, end.error)
         if refusal:  # the script is not at fault
             end = replace(end, error=STEPS_ASIDE + str(refusal), code=CauseCode.WARM_FAILED)
         if exit_code > 0:

@@ -94,7 +94,7 @@ def link(end: End) -> Verdict | None:
     )
     if len({*end.setting.nodes.values()}) > 1:
         advice = CAUSES[CauseCode.NETWORK].advice
-    elif end.cause.rank is None and "NCCL error" in text:
+    elif "NCCL error" in text:
         advice = "Look for Xid and NVLink errors in the host's kernel log. NCCL_DEBUG=WARN shows what NCCL has seen."
     else:
         advice = "Check that all ranks reach the same collectives in time, and that none leaves its process group early."

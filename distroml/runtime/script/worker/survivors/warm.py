@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from distroml.model.layout.obstacles import NotWarm, Obstacle
 from distroml.model.reports import CRASHES, fatal_signal, is_peer_connection_error
+from distroml.runtime.accelerators.health.device_errors import network_error_in
 from distroml.runtime.control.messages import Join
 from distroml.runtime.control.worker_side.barriers import BarrierTimeout, WorkerBarriers
 from distroml.runtime.control.worker_side.console import say
@@ -148,16 +149,24 @@ class WarmRecovery:
         """Note that the generation's script runs."""
         self._held, self._objection = None, None
 
-    def give_up_if_failed(self, program: Program, exit_code: int, error: str) -> Obstacle | None:
+    def give_up_if_failed(
+        self, program: Program, exit_code: int, error: str, last_words: str
+    ) -> Obstacle | None:
         """Make all ranks restart if a warm script has failed before its first checked step, and return the reason.
 
-        The restart shows whether the error is the script's own. A kill and its echoes say nothing about the process.
+        The restart shows whether the error is the script's own. A kill and its echoes say nothing about the process,
+        and neither does a link that fails again. A timeout may come from a call that it has skipped.
+
+        Args:
+            error: the script's error, if it has exited with one.
+            last_words: what its output says about its end, also after a signal.
         """
         obstacle = program.refusal
         is_own = fatal_signal(exit_code) in CRASHES or (
             error and not is_peer_connection_error(error)
         )
-        if is_own and not obstacle:
+        is_link = "NCCL error" in (network_error_in(last_words) or "")
+        if is_own and not (obstacle or is_link):
             obstacle = NotWarm.FIRST_STEP_FAILED(error=error or "it crashed")
         if not obstacle:
             return None
