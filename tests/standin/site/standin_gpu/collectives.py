@@ -48,6 +48,7 @@ from torch._C._distributed_c10d import ErrorType
 
 import standin_gpu
 
+_LIBC = ctypes.CDLL(None)
 STREAM = 15
 """The id of the stream that collectives run on: ``kCollectiveStream`` in device.cpp."""
 FLIPPED_FROM_BYTES = 1024
@@ -348,11 +349,9 @@ def _proxy(link: socket.socket, outbox: SimpleQueue) -> None:
 
 def _happens(fault: str) -> bool:
     """Consume ``fault`` if it was injected, and return whether this call did. Only one process gets each fault."""
-    try:
-        os.unlink(f"{os.environ.get('STANDIN_HOST', os.devnull)}/fault-{fault}")
-    except OSError:
-        return False
-    return True
+    path = os.fsencode(f"{os.environ.get('STANDIN_HOST', os.devnull)}/fault-{fault}")
+    # Natively, since a survivor's sandbox would only pretend to remove it.
+    return _LIBC.access(path, os.F_OK) == 0 and _LIBC.unlink(path) == 0
 
 
 def _die_if(fault: str) -> None:
