@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import signal
 import tempfile
@@ -178,16 +179,22 @@ async def kept_state(bench: Bench[Scale]) -> list[Row]:
 
 
 async def hold_up(bench: Bench[Scale]) -> list[Row]:
-    """Compare how long a routine snapshot holds the script up with a plain copy of the rank's share."""
-    rows, count = [], WARM_UP_STEPS + bench.scale.save_every // 2
-    for name, arguments in (("FSDP2", ()), ("DDP", ("--ddp",))):
-        steps = []
+    """Compare how long a routine snapshot holds the script up with a plain copy of the rank's share.
+
+    An interval of 1 has its own rows, because the script then computes all digests itself.
+    """
+    rows, layouts = [], (("FSDP2", ()), ("DDP", ("--ddp",)))
+    for every, (name, arguments) in itertools.product((2, 1), layouts):
+        first, steps = 1 + (WARM_UP_STEPS - 1) * every, []
+        count = first + every * (bench.scale.save_every // 2)
         for number in range(bench.scale.rounds):
-            place = bench.directory / f"hold-up-{name}-{number}"
-            found = await _timings(bench, OURS, place, ("--copies", *arguments), count, every="1")
-            steps += found[WARM_UP_STEPS:]
+            place = bench.directory / f"hold-up-{name}-{every}-{number}"
+            found = await _timings(bench, OURS, place, ("--copies", *arguments), count, str(every))
+            steps += found[first::every]
         _, held_s, held_cpu_s, copy_s, copy_cpu_s = map(median, zip(*steps, strict=True))
-        what = f"a routine snapshot with {name}, in plain copies of the rank's share"
+        what = (
+            f"a snapshot with {name} at an interval of {every}, in plain copies of the rank's share"
+        )
         note = f"{held_s:.2f} s against {copy_s:.2f} s; in CPU time {held_cpu_s / copy_cpu_s:.2f} copies"
         ratios = [step.boundary_s / step.copy_s for step in steps]
         rows.append(alone(what, ratios, unit="1", aim=HOLD_UP_AIM, note=note))

@@ -44,7 +44,7 @@ class Pace:
         self.due_step = self._last_step = 0
         self._last_s = time.monotonic()
         self.charged_s = 0.0
-        """How long the script has since waited for the background thread, or computed digests for verification."""
+        """How long the script has since waited for the background thread, or digests have taken its time outside of a snapshot."""
         self.blocking_s = 0.0
         """How long taking the last snapshot has held up the script."""
         self.retry_steps = 0
@@ -59,6 +59,11 @@ class Pace:
     def is_strict(self) -> bool:
         """Whether the interval is a promise, for which the script waits if the previous snapshot is still under way."""
         return self.is_set or (self._is_measured and self.every == 1)
+
+    @property
+    def has_each_step(self) -> bool:
+        """Whether a failure is promised to repeat at most one step."""
+        return self.every == 1 and self.is_strict
 
     @property
     def can_afford_one(self) -> bool:

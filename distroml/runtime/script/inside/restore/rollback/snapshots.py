@@ -3,7 +3,8 @@
 Invariant: a snapshot is dropped only once a newer one is complete on all nodes that should have it.
 
 Which rank copies a tensor depends on the digests. If they come from a device and the layout has stayed the same, a rank
-does not wait for them. It copies the same slots as before, and the background thread finds out whether that sufficed.
+does not wait for them. Neither does it for those of a large state on the host, as far as they can be taken from the
+copies. It copies the same slots as before, and the background thread finds out whether that sufficed.
 """
 
 from __future__ import annotations
@@ -84,6 +85,8 @@ class Draft(NamedTuple):
     gradients: set[int]
     """The slots that are not needed if the script drops the gradients of ``with_gradients`` unread."""
     with_gradients: Sequence[Tensor]
+    defers: bool
+    """Whether the digests of the usual slots are left to the background thread."""
 
 
 class _Plan(NamedTuple):
@@ -270,18 +273,26 @@ class Snapshots:
         has_begun = self._prepare([share[digest] for digest in share.keys() - held if digest])
         return self._peers.agree(has_begun, any)
 
-    def draft(self, step: int, captured: Captured) -> Draft:
-        """Start the digests of this rank's state after ``step``. This involves no other rank, and may fail on this one."""
+    def draft(self, step: int, captured: Captured, *, may_defer: bool = False) -> Draft:
+        """Start the digests of this rank's state after ``step``. This involves no other rank, and may fail on this one.
+
+        Args:
+            may_defer: whether a large state on the host may be stored only after ``take`` has returned.
+        """
         self.wait()
         given = captured.tensors
         order = sorted(range(len(given)), key=lambda index: given[index].nbytes < ROW_BYTES)
         tensors = [given[index] for index in order]
         trained = (at for at in range(captured.parameter_count) if at not in captured.frozen)
-        self.copies.begin(tensors, [given[at] for at in trained])
         sizes = [tensor.nbytes for tensor in tensors]
+        defers = (
+            may_defer and sum(sizes) >= WORTH_BYTES and all(tensor.is_cpu for tensor in tensors)
+        )
+        usual = self._usual if defers else None
+        self.copies.begin(tensors, [given[at] for at in trained], usual or ())
         weights = [tensor.nbytes for tensor in given[: captured.parameter_count]]
         gradients = {slot for slot, index in enumerate(order) if index in captured.gradients}
-        parts = captured.frozen, captured.outline, gradients, captured.with_gradients
+        parts = captured.frozen, captured.outline, gradients, captured.with_gradients, defers
         return Draft(step, tensors, order, sizes, weights, *parts)
 
     def take(self, draft: Draft | None, *, may_await_step: bool = False) -> bool:
@@ -302,7 +313,7 @@ class Snapshots:
         large = [tensor for tensor in tensors if tensor.nbytes >= ROW_BYTES]
         layout = [(tensor.nbytes, tensor.device) for tensor in large]
         is_paired = draft is not None and draft.weights == self._paired_for
-        is_routine = is_paired and layout == self._layout and self._is_routine(tensors)
+        is_routine = is_paired and layout == self._layout and self._is_routine(draft)
         self._allow_for(sum(sizes))
         is_refused, needs_buddies, needs_digests, most_bytes = self._peers.agree(
             (draft is None, not is_paired, not is_routine, sum(sizes)), _largest
@@ -317,6 +328,7 @@ class Snapshots:
             self.copies.forget()
         can_watch = may_await_step and self.copies.uses_devices
         if needs_digests:
+            self.copies.catch_up(tensors)
             self.copies.digests.wait()
             digests = self.copies.digests.result()
             if needs_buddies:
@@ -329,9 +341,10 @@ class Snapshots:
             self.copies.start(tensors, extents, may_be_late=False)
             if not self.copies.uses_devices:
                 self._store(plan)  # a script that fails in its next step finds it
-            elif layout == self._layout:
+            if layout == self._layout and (self.copies.uses_devices or draft.defers):
                 self._usual = slots
-                self.copies.try_out(large, digests)
+                if self.copies.uses_devices:
+                    self.copies.try_out(large, digests)
             self._layout = layout
             self._drops.watch(draft.with_gradients if can_watch else ())
             finish: Callable[[], _Plan | None] = partial(self._finish, plan)
@@ -384,11 +397,13 @@ class Snapshots:
     def _still_pinned(self) -> list[Label]:
         return [label for label in self._pinned if not self._released or label > self._released]
 
-    def _is_routine(self, tensors: Sequence[Tensor]) -> bool:
+    def _is_routine(self, draft: Draft | None) -> bool:
         """Return whether this rank can copy its usual slots, and spare the host a wait for the digests."""
-        if self._usual is None or self.has_failed or not any(map(has_streams, tensors)):
+        if draft is None or self._usual is None or self.has_failed:
             return False
-        return not self._arena.growth_bytes(tensors[slot].nbytes for slot in self._usual)
+        if not (draft.defers or any(map(has_streams, draft.tensors))):
+            return False
+        return not self._arena.growth_bytes(draft.sizes[slot] for slot in self._usual)
 
     def _choose_buddies(self, draft: Draft, digests: Sequence[Digest]) -> None:
         weights = _unsorted(digests, draft.order)[: len(draft.weights)]

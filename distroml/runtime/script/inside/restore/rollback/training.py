@@ -707,7 +707,7 @@ class Training:
     def _before_update(self, *_: object) -> None:
         """Let the update wait for the copy, and at an interval of 1 for replication, which bounds the loss to one step."""
         self._snapshots.before_update()
-        if self._pace.every == 1 and self._pace.is_strict:
+        if self._pace.has_each_step:
             began_s = time.monotonic()
             self._await_mirror()
             self._pace.charged_s += time.monotonic() - began_s
@@ -737,7 +737,7 @@ class Training:
         is_warm = self.snapshot_count >= COLD_SNAPSHOTS or not is_taken
         self.verifier.confer()
         host_s, device_s = self.verifier.take_costs()
-        pace.charged_s += host_s
+        pace.charged_s += host_s + snapshots.copies.summing_s
         stalled_s = snapshots.copies.stalled_s + device_s
         if every := pace.proposal(self._step, ended_s, stalled_s, sending_s, is_warm=is_warm):
             pace.adopt(self._peers.agree(every, max))
@@ -755,7 +755,8 @@ class Training:
             place = position() if callable(position) else position
             captured = self._state.capture((place, files, self._review.digests()))
             captured = self._review.added_to(self.verifier.sharing(captured))
-            draft = self._snapshots.draft(self._step, captured)
+            may_defer = may_await_step and not self._pace.has_each_step
+            draft = self._snapshots.draft(self._step, captured, may_defer=may_defer)
         except Exception as error:  # the script's own state_dict may raise anything
             obstacle = NoSnapshot.NOT_COPIED(error=error)
         try:

@@ -16,6 +16,7 @@ from distroml.runtime.script.inside.restore.rollback.blobs.tensors import Captur
 from distroml.runtime.script.inside.restore.rollback.network.links import Links
 from distroml.runtime.script.inside.restore.rollback.network.peers import Peers
 from distroml.runtime.script.inside.restore.rollback.snapshots import Snapshots, TooLittleMemory
+from distroml.runtime.script.inside.restore.rollback.staging.copies import Copies
 from distroml.runtime.script.inside.restore.rollback.staging.preparation import WORTH_BYTES
 from distroml.runtime.script.inside.restore.rollback.training import Training
 from distroml.runtime.script.inside.state.inventory import Inventory
@@ -70,8 +71,8 @@ class Job:
 
 
 def tensor_of(name):
-    """Capitals stand for large tensors."""
-    return torch.full((LARGE if name.isupper() else 10,), ord(name), dtype=torch.uint8)
+    """Small letters stand for small tensors."""
+    return torch.full((10 if "a" <= name <= "z" else LARGE,), ord(name), dtype=torch.uint8)
 
 
 def noting(initialize, opened):
@@ -207,6 +208,41 @@ def test_the_first_snapshots_find_their_memory_ready_and_a_refused_one_gives_it_
     monkeypatch.setattr(pace, "DEAR_S", PATIENCE_S)
     assert [step(number + 1) for number in range(len(expected))] == expected
     training.give_up(None)
+
+
+@pytest.mark.parametrize(
+    ("last", "stored"),
+    [("FKX", "FKX"), ("GKX", "FDW"), ("FKXY", "FKXY"), ("FK\xff", "FDW")],
+    ids=["routine", "thawed", "grown", "not-finite"],
+)
+def test_digests_from_the_copies_name_what_the_tensors_were_at_the_snapshot(
+    job, monkeypatch, last, stored
+):
+    monkeypatch.setattr(snapshots, "WORTH_BYTES", LARGE)
+    has_changed, wait = threading.Event(), Copies.wait
+    monkeypatch.setattr(
+        Copies, "wait", lambda *given: has_changed.wait(PATIENCE_S) and wait(*given)
+    )
+    job.start([0, 0])
+
+    def take(rank, step, state):
+        tensors = [*map(tensor_of, state)]
+        weights = [tensor.view(torch.float16) for tensor in tensors]  # 0xffff is NaN
+        captured = Captured(weights, 3, set(), lambda digests: bytearray(pickle.dumps(digests)))
+        rank.take(rank.draft(step, captured, may_defer=True))
+        for tensor in tensors:
+            tensor.zero_()
+        return len(rank.copies.deferred)
+
+    deferred = []
+    for step, state in enumerate(("FAT", "FBU", "FCV", "FDW", last)):
+        has_changed.clear()
+        deferred.append(on_each(take, job.ranks, [step] * 2, [state] * 2))
+        has_changed.set()
+        on_each(Snapshots.wait, job.ranks)
+    assert [*map(sum, deferred[:4])] == [0, 0, 2, 2]
+    assert job.start([0, 0]) == {4 if stored == last else 3}
+    assert job.states() == [stored] * 2
 
 
 def test_a_tensor_that_one_rank_cannot_read_fails_no_rank(job):

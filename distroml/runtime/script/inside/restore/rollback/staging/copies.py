@@ -3,6 +3,8 @@
 A tensor's digest is taken in the script's own stream at the snapshot, so it always names the right contents. The copy
 of a **late** tensor may last until the next update. The script's stream waits for all other copies at once. A late
 copy is summed too, which shows whether the script has changed its tensor meanwhile.
+
+A tensor on the host is copied at once. Its digest may be **deferred**, and is then taken from the copy.
 """
 
 from __future__ import annotations
@@ -10,7 +12,7 @@ from __future__ import annotations
 import threading
 import time
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Final
 
 import torch
@@ -33,7 +35,7 @@ from distroml.runtime.script.inside.restore.rollback.staging.streams import (
 )
 from distroml.runtime.script.inside.restore.rollback.staging.trial import Trial
 from distroml.runtime.training import torch_compat
-from distroml.runtime.training.state.values.tensor_bytes import flat_bytes
+from distroml.runtime.training.state.values.tensor_bytes import flat_bytes, is_storable
 
 POLL_S: Final = 0.002
 FEEDING_S: Final = 0.0005
@@ -54,6 +56,13 @@ class Copies:
         self._counts, self._device_count = Digests(self._streams, is_quiet=True), 0
         self.stalled_s = 0.0
         """How long the previous snapshot held up the script's work on the device."""
+        self.summing_s = 0.0
+        """The CPU time of the previous snapshot's deferred digests, which the script may have lacked."""
+        self.deferred: dict[int, torch.dtype | None] = {}
+        """The slots whose digests have not been started, each with its dtype if it is a weight."""
+        self._unsummed: dict[int, Tensor] = {}
+        """The copies of those."""
+        self._summed_s, self._deferred_not_finite = 0.0, 0
         self._late: set[int] | None = None
         """The slots that only an update changes, or None before a trial has shown them."""
         self._trial: Trial | None = None
@@ -75,9 +84,17 @@ class Copies:
         """Forget what was learned about the slots, because they now stand for other tensors."""
         self._late = self._trial = None
 
-    def begin(self, tensors: Sequence[Tensor], weights: Sequence[Tensor] = ()) -> None:
-        """Start the digests of a snapshot's tensors, and the search for NaN and infinity in the ``weights`` among them."""
+    def begin(
+        self, tensors: Sequence[Tensor], weights: Sequence[Tensor] = (), defer: Collection[int] = ()
+    ) -> None:
+        """Start the digests of a snapshot's tensors, and the search for NaN and infinity in the ``weights`` among them.
+
+        Args:
+            defer: slots on the host whose digests are left to ``wait`` if ``start`` copies them, and else to ``catch_up``.
+        """
         self._flush()
+        self.summing_s, self._summed_s = self._summed_s, 0.0
+        self.deferred, self._deferred_not_finite = {}, 0
         self.preparation.may_call_devices = True
         self.stalled_s = sum(
             max(began[device].elapsed_time(ended[device]) for device in began) / 1000
@@ -93,18 +110,28 @@ class Copies:
         self.digests.lay_out(tensors)
         checked, sums = {*map(id, weights)}, defaultdict[torch.device, list[Tensor]](list)
         for slot, tensor in enumerate(tensors):
+            is_checked = id(tensor) in checked and tensor.dtype in _CHECKED
+            if slot in defer and is_storable(tensor):
+                self.deferred[slot] = tensor.dtype if is_checked else None
+                continue
             self.digests.add(slot, tensor)
-            if id(tensor) in checked and tensor.dtype in _CHECKED:  # while it is in the cache
-                wide = torch.float32 if tensor.dtype == torch.float16 else None
-                sums[tensor.device].append(tensor.detach().sum(dtype=wide))
+            if is_checked:  # while it is in the cache
+                sums[tensor.device].append(_total(tensor))
         counts = [torch.stack(found).isfinite().logical_not().sum() for found in sums.values()]
         self._counts.start(counts)  # first, so that they have arrived when the digests have
         self._device_count = len(counts)
         self.digests.fetch()
 
+    def catch_up(self, tensors: Sequence[Tensor]) -> None:
+        """Compute the deferred digests now, from the script's own tensors."""
+        for slot in self.deferred:
+            self._sum_deferred(slot, flat_bytes(tensors[slot].detach()))
+        self.deferred = {}
+
     def not_finite(self) -> int:
         """Return the number of weights with NaN or infinity, once the digests are ready."""
-        return sum(self._counts.contents(index).cast("q")[0] for index in range(self._device_count))
+        counts = (self._counts.contents(index).cast("q")[0] for index in range(self._device_count))
+        return sum(counts) + self._deferred_not_finite
 
     def try_out(self, tensors: Sequence[Tensor], digests: Sequence[Digest]) -> None:
         """Learn at the next update which of these slots may be late, unless that is known."""
@@ -121,6 +148,7 @@ class Copies:
     ) -> None:
         """Copy the tensors of some slots into their ``extents``: those on the host now, and the others in a while."""
         pinning, pinned_bytes = self._pinning, self._pinning.size
+        self._unsummed = {slot: extents[slot] for slot in self.deferred}
         on_device = [slot for slot in extents if has_streams(tensors[slot])]
         if not all(pinning.covers(extents[slot]) for slot in on_device):
             pinning.extend(pinning.arena.own_bytes, tensors[on_device[0]].device)
@@ -154,6 +182,11 @@ class Copies:
 
     def wait(self, check: Callable[[], None]) -> None:
         """Queue the late copies, and wait until all copies and digests have arrived. Call ``check`` meanwhile."""
+        began_s = time.thread_time()
+        with torch.inference_mode():  # the sums may have been laid out in that mode
+            while self._unsummed:
+                self._sum_deferred(*self._unsummed.popitem())
+                self._summed_s = time.thread_time() - began_s
         while True:
             with self._polling:
                 for device in self._done:
@@ -204,6 +237,11 @@ class Copies:
                 event.synchronize()
             self._done = {}
 
+    def _sum_deferred(self, slot: int, data: Tensor) -> None:
+        self.digests.add(slot, data)
+        if (dtype := self.deferred[slot]) is not None:
+            self._deferred_not_finite += not _total(data.view(dtype)).isfinite()
+
     def _flush(self) -> None:
         """Queue the remaining late copies on this thread."""
         with self._polling:
@@ -223,3 +261,8 @@ class Copies:
 
         torch_compat.hide_from_dynamo(resize_)
         return MEMORY.replace(torch.UntypedStorage, "resize_", resize_)
+
+
+def _total(weight: Tensor) -> Tensor:
+    """Return a sum that is finite unless the weight has NaN or infinity."""
+    return weight.detach().sum(dtype=torch.float32 if weight.dtype == torch.float16 else None)
