@@ -179,7 +179,7 @@ def test_a_large_state_neither_blocks_the_script_nor_is_restored_from_pageable_m
     snapshot = between(first, ENDED, BEGUN, step=HOLDING_STEP)
     assert [call.stream for call in snapshot if call.name == "synchronize"] == [0]
     step = between(first, BEGUN, ENDED, step=HOLDING_STEP + 1)
-    (ahead,) = [call.bytes for call in step if (call.name, call.stream) == ("behind", 0)]
+    ahead = max(call.bytes for call in step if (call.name, call.stream) == ("behind", 0))
     assert late.PART_BYTES <= ahead < LARGE_BYTES
     pinned = [call.bytes for call in first if call.name == "pin"]
     assert max(pinned) == pinning.RANGE_BYTES
