@@ -651,6 +651,12 @@ set_timeout = _optional(f"{_C10D}:_set_pg_timeout")
 """The function by which scripts change a group's timeout, or None."""
 
 
+def has_checkpoint_process() -> bool:
+    """Return whether ``async_save`` has started the process that writes its checkpoints, and that stays."""
+    module = sys.modules.get("torch.distributed.checkpoint._async_process_executor")
+    return getattr(module, "_CHECKPOINT_PROCESS", None) is not None
+
+
 def group_timeouts_s() -> list[float]:
     """Return the current timeouts of this process's groups, as far as their backends show them."""
     timeouts_s = []

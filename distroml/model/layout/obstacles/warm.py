@@ -121,6 +121,10 @@ class NotWarm:
         "{cause}, so all of its ranks restart after a failure",
         when="A sharded framework cannot go back in its process, as with DeepSpeed, FSDP1 or a pipeline.",
     )
+    CHECKPOINT_PROCESS = Entry(
+        "it leaves its checkpoints to processes of their own, whose group no recovery connects again",
+        "let async_save use a thread",
+    )
     EARLY_GROUP = Entry(
         "it makes its process group before its framework says that the model is sharded",
         "leave init_process_group to the framework, or create the TrainingArguments first",

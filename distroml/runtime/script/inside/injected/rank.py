@@ -445,6 +445,10 @@ class Rank:
         """Let the script's loop count steps instead of the optimizer hooks, or stop that with None."""
         self.own_count = completed
 
+    def show_pending(self, pending: Callable[[], tuple[int, bool] | None]) -> None:
+        """Have stack dumps include the exchanges of a recovery in place, which torch does not record."""
+        collectives.pending_in_place = pending
+
     def steps_of(self, optimizer: Any) -> int | None:
         """Return an optimizer's own step count, including restored steps, or None if it has none, like SGD."""
         try:

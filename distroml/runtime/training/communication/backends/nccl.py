@@ -99,6 +99,7 @@ class DeviceGroup(Group):
         """The number of calls into NCCL so far."""
         self.pending: tuple[int, bool] | None = None
         """The number of the oldest call that is late, and whether the GPU has started it."""
+        self._next_input: torch.Event | None = None
         self._connected = {group.rank}
         self._is_watched = self._is_open = False
         self._over, self._drained = threading.Event(), threading.Event()
@@ -154,6 +155,15 @@ class DeviceGroup(Group):
         self._put_messages("connecting GPUs", sends, receives)
         self._finish()
         self._connected.update(ranks)
+
+    @contextmanager
+    def expecting(self, ready: torch.Event) -> Iterator[None]:
+        """Count the next call as ``pending`` during the block. The GPU has come to it once it has passed ``ready``."""
+        self._next_input = ready
+        try:
+            yield
+        finally:
+            self._next_input = None
 
     def close(self) -> None:
         """Free the communicator while the generation goes on. All ranks must have finished their last exchange."""
@@ -211,7 +221,8 @@ class DeviceGroup(Group):
             if not exchange.ended.query():
                 self.pending = exchange.number, (has_started := exchange.began.query())
                 return exchange if has_started else None
-        self.pending = None
+        ready = self._next_input
+        self.pending = None if ready is None else (self.launches + 1, ready.query())
         return None
 
     def _abort(self) -> None:

@@ -117,7 +117,7 @@ def with_trainer():
         eval_steps=7,
         save_steps=9,
         save_total_limit=1,
-        report_to="tensorboard",
+        report_to="wandb" if "wandb" in features else "tensorboard",
         **{f"dataloader_{name}": value for name, value in loader_options().items()},
     )
     transformers.set_seed(0)

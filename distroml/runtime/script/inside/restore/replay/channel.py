@@ -39,6 +39,7 @@ from distroml.runtime.script.inside.restore.replay.recovery.holdings import WORL
 from distroml.runtime.script.inside.state.alone import refuses_collectives
 from distroml.runtime.training import torch_compat
 from distroml.runtime.training.communication.backends.gloo import RankGroup
+from distroml.runtime.training.communication.backends.nccl import DeviceGroup
 from distroml.runtime.training.communication.device import Stream
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 from distroml.runtime.training.communication.threads import inside_torch
@@ -251,7 +252,8 @@ class Channel:
                 link.taint.add([])
         else:
             if not self._completed:
-                with nullcontext() if call.ready is None else _beside_backward(call):
+                gpus = self._member.group.device_group
+                with nullcontext() if call.ready is None else _beside_backward(call, gpus):
                     self._completed += self._complete(call)
             if not self._completed:
                 return None
@@ -403,14 +405,18 @@ class Channel:
 
 
 @contextmanager
-def _beside_backward(call: _Call) -> Iterator[None]:
+def _beside_backward(call: _Call, gpus: object) -> Iterator[None]:
     """Wait until the GPU has computed the input of ``call``, then run the block on its exchange stream.
 
     The script's streams never wait for the exchange stream, so a kernel whose peer has died cannot block them.
     """
     assert call.ready is not None
     device = call.operation.sent.device
-    with torch.accelerator.device_index(device.index), Stream(device).after(call.ready):
+    with (
+        gpus.expecting(call.ready) if isinstance(gpus, DeviceGroup) else nullcontext(),
+        torch.accelerator.device_index(device.index),
+        Stream(device).after(call.ready),
+    ):
         call.ready.synchronize()
         yield
 

@@ -29,7 +29,7 @@ from distroml.runtime.control.messages import Progress
 from distroml.runtime.control.relay_wire import Waiting
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.control.worker_side.link import end_process
-from distroml.runtime.script.inside import rehearsal
+from distroml.runtime.script.inside import log, rehearsal
 from distroml.runtime.script.inside.groups.plain import plain_groups
 from distroml.runtime.script.inside.groups.timeouts import Watchdog, timed_out, was_host_silent
 from distroml.runtime.script.inside.groups.worker_link import (
@@ -37,7 +37,6 @@ from distroml.runtime.script.inside.groups.worker_link import (
     WorkerLink,
     place_in_environment,
 )
-from distroml.runtime.script.inside.injected.evidence import collectives
 from distroml.runtime.script.inside.injected.hooks.imports import awaited_by
 from distroml.runtime.script.inside.injected.line import AMONG_SURVIVORS, LAUNCHER, STATE_SOCKET
 from distroml.runtime.script.inside.restore.replay.collectives.journal import (
@@ -113,7 +112,7 @@ class Member:
             target=self._run_recoveries, name="in-place-member", daemon=True
         )
         self._watchdog = Watchdog()
-        collectives.pending_in_place = lambda: getattr(self.group.device_group, "pending", None)
+        log.rank().show_pending(lambda: getattr(self.group.device_group, "pending", None))
 
     # --- for the script's threads ------------------------------------------------------------------------------
 

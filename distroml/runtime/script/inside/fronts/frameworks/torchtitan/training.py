@@ -129,9 +129,8 @@ class _Training:
 def _why_not_back(trainer: Any) -> Obstacle | None:
     if trainer.parallel_dims.pp_enabled:
         return NotWarm.ROLLS_BACK(cause="it uses pipeline parallelism")
-    # Those processes have a group of their own, which no recovery connects again.
     if getattr(trainer.checkpointer, "enable_staging", False):
-        return NotWarm.ROLLS_BACK(cause="it leaves its checkpoints to processes of their own")
+        return NotWarm.CHECKPOINT_PROCESS()
     return None
 
 

@@ -38,6 +38,7 @@ _ROLLOUTS = ("rollout_func", "environment_factories", "environments", "tools")
 _KNOWN_CALLBACKS = (
     "transformers.trainer_callback.",
     "transformers.integrations.integration_utils.TensorBoardCallback",
+    "transformers.integrations.integration_utils.WandbCallback",
     "trl.trainer.callbacks.RichProgressCallback",
     "sentence_transformers.",
 )

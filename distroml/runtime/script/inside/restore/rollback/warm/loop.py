@@ -29,6 +29,7 @@ from distroml.runtime.script.inside.state.capture import shards
 from distroml.runtime.script.inside.state.inventory import Inventory
 from distroml.runtime.script.inside.state.inventory.hooks import Hooks
 from distroml.runtime.script.inside.state.loaders import tracking
+from distroml.runtime.training import torch_compat
 from distroml.runtime.training.communication.backends.gloo import SLOWEST_TIMEOUT_S
 from distroml.runtime.training.state.values.stateful import parameters_of
 from distroml.runtime.training.state.values.torch_calls import tensors_among
@@ -265,6 +266,8 @@ class WarmLoop:
     def _why_not_staying(self) -> Obstacle | None:
         if self._recoveries >= MAX_RECOVERIES:
             return NotWarm.MANY_RECOVERIES(count=MAX_RECOVERIES)
+        if torch_compat.has_checkpoint_process():
+            return NotWarm.CHECKPOINT_PROCESS()
         return self.why_not_back or rehearsal.why_not_discarding()
 
     def _stop_staying(self, obstacle: Obstacle) -> None:
