@@ -102,7 +102,6 @@ def test_a_failed_link_replaces_no_process(train):
     assert [goes_back(run, 0), goes_back(run, 1)] == [True, True], run.out + run.err
 
 
-@pytest.mark.parametrize("train", ["trainer"], indirect=True)
 def test_a_survivor_joins_the_warm_spare_after_a_lost_gpu(train):
     run = train(TWO_HOSTS, "lost-gpu", DISTROML_REHEARSE_AFTER="0")
     run.has_warm_spare()

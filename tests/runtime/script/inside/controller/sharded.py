@@ -103,7 +103,7 @@ def with_trainer():
         bf16=False,
         fsdp=True,
         fsdp_config={
-            "version": 2,
+            "version": 1 if "fsdp1" in features else 2,
             "sync_module_states": False,
             "state_dict_type": "SHARDED_STATE_DICT",
         },
@@ -131,6 +131,7 @@ def with_trainer():
     )
     callbacks = [follower := Follower()]
     model = transformers.LlamaForCausalLM(config)
+    model.model.layers[0].requires_grad_("frozen" not in features)
     trainer = Trainer(
         model,
         arguments,

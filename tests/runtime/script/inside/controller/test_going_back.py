@@ -27,7 +27,9 @@ def compare(launch, tmp_path, monkeypatch):
     [
         ("trainer", "step:7 step:12"),
         ("trainer workers", "save:18"),
+        ("trainer frozen", "evaluation:14"),
         ("lightning", "step:12 evaluation:15"),
+        ("lightning workers", "save:18"),
     ],
 )
 def test_no_process_starts_after_a_kill(compare, words, kills):
@@ -49,6 +51,7 @@ def test_a_first_step_that_differs_makes_all_ranks_restart(compare):
     [
         ("lightning hook", 2, "added a hook to"),  # a warm process learns that only after the kill
         ("lightning unknown", 1, "LambdaCallback, which may keep something of a discarded step"),
+        ("trainer fsdp1", 1, "it uses FSDP1, so all of its ranks restart"),
     ],
 )
 def test_what_cannot_go_back_restarts_from_the_snapshot(compare, words, restarts, reason):
