@@ -42,7 +42,8 @@ def _value(rng: random.Random, info: Any, depth: int) -> Any:
             assert info.gt is info.lt is None, "no type here has such a bound"
             return min(max(rng.choice(_INTS), low), high)
         case inspect.StrType():
-            texts = [text for text in _TEXTS if len(text) >= (info.min_length or 0)]
+            texts = [text[: info.max_length] for text in _TEXTS]
+            texts = [text for text in texts if len(text) >= (info.min_length or 0)]
             return rng.choice(("a", "job-1", "run_1")) if info.pattern else rng.choice(texts)
         case inspect.BytesType():
             least, most = info.min_length or 0, info.max_length or 64

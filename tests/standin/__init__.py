@@ -125,9 +125,11 @@ def installed() -> Path:
 
 def _compile(directory: Path) -> None:
     """Compile ``device.so`` into ``directory``. No rpath is needed, since torch loads its own libraries first."""
-    torch = Path(find_spec("torch").origin).parent
+    spec = find_spec("torch")
+    assert spec is not None
+    torch = Path(str(spec.origin)).parent
     command = [os.environ.get("CXX", "g++"), "-std=c++20", "-O1", "-shared", "-fPIC"]
-    command += [f"-I{torch}/include", HERE / "device.cpp", "-o", directory / "device.so"]
+    command += [f"-I{torch}/include", f"{HERE}/device.cpp", "-o", f"{directory}/device.so"]
     subprocess.run([*command, f"-L{torch}/lib", "-lc10", "-ltorch_cpu"], check=True)
 
 

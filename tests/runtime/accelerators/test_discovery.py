@@ -46,7 +46,11 @@ async def test_gpus_are_found_and_a_lost_one_leaves_the_others_measured(
         "",
     )
     assert readings.samples[0] == GpuSample(
-        uuid=host.uuids[0], utilization_percent=50, memory_used_bytes=GIB, ecc_errors=0
+        uuid=host.uuids[0],
+        utilization_percent=50,
+        memory_busy_percent=0,
+        memory_used_bytes=GIB,
+        ecc_errors=0,
     )
     host.lose_gpu(1)
     host.break_gpu(2)
@@ -150,7 +154,7 @@ async def test_mig_instances_take_the_place_of_their_gpu_and_share_its_faults(
         "  MIG 3g.20gb     Device  0: (UUID: MIG-b0)\n"
         "  MIG 1g.5gb Device 1: (UUID: MIG-GPU-aa/7/0)\n"
     )
-    row = "GPU-aa, 0, 00000000:07:00.0, [Insufficient Permissions], [Insufficient Permissions], [N/A], 570.86.15, 2, Enabled, 8.0, None, NVIDIA A100-SXM4-40GB"
+    row = "GPU-aa, 0, 00000000:07:00.0, [Insufficient Permissions], [Insufficient Permissions], [N/A], [N/A], 570.86.15, 2, Enabled, 8.0, None, NVIDIA A100-SXM4-40GB"
     discovery = scripted(
         tmp_path, f'case "$1" in -L) cat {listing};; --query*) echo "{row}";; esac'
     )
@@ -181,17 +185,20 @@ async def test_a_node_has_only_the_gpus_that_its_variable_names(tmp_path: Path) 
 @pytest.mark.parametrize(
     ("cells", "sample"),
     [
-        ("[N/A], [N/A], [Not Supported], 580.95.05, [N/A], [N/A], 12.1, [N/A]", {}),
         (
-            "32607, 0, [GPU requires reset], 575.64, [N/A], [N/A], 12.0, [N/A]",
+            "[N/A], [N/A], [Not Supported], [Not Supported], 580.95.05, [N/A], [N/A], 12.1, [N/A]",
+            {},
+        ),
+        (
+            "32607, 0, [GPU requires reset], [N/A], 575.64, [N/A], [N/A], 12.0, [N/A]",
             {"memory_used_bytes": 0, "recovery_action": "Reset"},
         ),
         (
-            "81559, ERR!, 3, 580.65.06, 0, Disabled, 9.0, Drain and Reset",
+            "81559, ERR!, 3, ERR!, 580.65.06, 0, Disabled, 9.0, Drain and Reset",
             {"utilization_percent": 3, "ecc_errors": 0, "recovery_action": "Drain and Reset"},
         ),
         (
-            "[GPU is lost], [GPU is lost], [Unknown Error], 450.80.02, [N/A], [N/A], [N/A], [N/A]",
+            "[GPU is lost], [GPU is lost], [Unknown Error], [Unknown Error], 450.80.02, [N/A], [N/A], [N/A], [N/A]",
             {"lost": True},
         ),
     ],
