@@ -164,11 +164,13 @@ class Postponed:
         if owner.value is not UNKNOWN:
             return getattr(owner.value, name)
         may_exist = not owner.kind or name in owner.members or hasattr(owner.kind, name)
-        if name.startswith("_") or not may_exist:
+        is_method = callable(getattr(owner.kind, name, None))
+        # Libraries probe objects for private names. Trainer really calls one, to label its run.
+        is_probe = name.startswith("__" if is_method else "_")
+        if is_probe or not may_exist:
             raise AttributeError(f"{owner.path} has no attribute {name!r} in a rehearsal")
         is_blank = owner.twin is UNKNOWN
         twin = owner.members.get(name, UNKNOWN) if is_blank else getattr(owner.twin, name)
-        is_method = callable(getattr(owner.kind, name, None))
         result = Result(
             self, f"{owner.path}.{name}", twin=twin, kind=type(call) if is_method else None
         )
