@@ -422,7 +422,9 @@ def _sighting(before: FirstSeen | None, job: Job, facts: Facts, now_s: float) ->
     durable = {shard.step for fact in saved for shard in fact.shards}
     abandoned = {step for fact in saved for step, _ in fact.abandoned}
     steps = sum(fact.step + fact.signs_of_life for fact in seen)
-    evaluating = sum(fact.evaluating for fact in seen)
+    # That a script evaluates is guessed from its use of the CPU, which may waver while it hangs.
+    has_own_limit = job.spec.script is not None and job.spec.hang_limit_s is not None
+    evaluating = 0 if has_own_limit else sum(fact.evaluating for fact in seen)
     still = same and (steps, evaluating) == (before.steps, before.evaluating)
     abandoned |= {
         step

@@ -31,6 +31,16 @@ def test_hang_limit_applies_to_first_and_later_steps_and_evaluations(
     assert failed.reason.endswith(f"; the job's hang_limit_s is {limit_s}")
 
 
+def test_a_script_that_seems_busy_now_and_then_does_not_put_its_limit_off() -> None:
+    scene = Scene("a").running("a", "a", script="python train.py", hang_limit_s=10)
+    scene.train(step=11, program_pid=7, timing=QUICK)
+    scene.turn()
+    for second in range(10):
+        scene.change(0, evaluating=second % 2 == 0)
+        assert scene.turn(after_s=1) == []
+    assert failure(scene, after_s=SIGN_LAG_S + 0.1).reason.endswith("hang_limit_s is 10")
+
+
 def test_a_stopped_process_is_replaced_as_ever_and_the_limit_is_not_blamed() -> None:
     scene = Scene("a").running("a", hang_limit_s=7200)
     scene.change(0, stopped_s=2.0)
