@@ -296,7 +296,8 @@ def hide_from_dynamo(*functions: Callable[..., Any]) -> bool:
     frames = _optional("torch:_C._dynamo.eval_frame")
     if not hasattr(frames, "set_code_exec_strategy"):
         return False
-    skip = frames._FrameExecStrategy(frames._FrameAction.SKIP, frames._FrameAction.SKIP)
+    action = _optional("torch:_C._dynamo.eval_frame._FrameAction.SKIP")
+    skip = _optional("torch:_C._dynamo.eval_frame._FrameExecStrategy")(action, action)
     for function in functions:
         frames.set_code_exec_strategy(function.__code__, skip)
     return True
@@ -496,10 +497,9 @@ scaler_states: Callable[[torch.amp.GradScaler], dict[int, Any]] = attrgetter(
     )
 )
 """Returns a scaler's record of what each optimizer has done since the last ``update``."""
-SCALE, GROWTH_TRACKER = (
-    _attribute(Part.TRAINING, f"GradScaler.{name}", lambda: torch.amp.GradScaler("cpu"))
-    for name in ("_scale", "_growth_tracker")
-)
+_SCALER: Final = partial(torch.amp.GradScaler, "cpu")
+SCALE: Final = _attribute(Part.TRAINING, "GradScaler._scale", _SCALER)
+GROWTH_TRACKER: Final = _attribute(Part.TRAINING, "GradScaler._growth_tracker", _SCALER)
 """The attributes with a scaler's two tensors, which are None before its first use."""
 LOADER_ITERATOR: Final = _attribute(Part.TRAINING, "DataLoader._iterator", lambda: DataLoader([]))
 """The attribute in which a ``DataLoader`` with ``persistent_workers`` stores its iterator and worker processes."""
@@ -653,8 +653,9 @@ set_timeout = _optional(f"{_C10D}:_set_pg_timeout")
 
 def has_checkpoint_process() -> bool:
     """Return whether ``async_save`` has started the process that writes its checkpoints, and that stays."""
-    module = sys.modules.get("torch.distributed.checkpoint._async_process_executor")
-    return getattr(module, "_CHECKPOINT_PROCESS", None) is not None
+    return "torch.distributed.checkpoint" in sys.modules and bool(
+        _optional("torch.distributed.checkpoint._async_process_executor:_CHECKPOINT_PROCESS")
+    )
 
 
 def group_timeouts_s() -> list[float]:
@@ -709,6 +710,10 @@ STATIC_GRAPH: Final = _attribute(Part.IN_PLACE, "DDP._set_static_graph", lambda:
 assume_order = _method(Part.IN_PLACE, "torch.distributed:Reducer._push_all_rebuilt_params")
 """Makes DDP's reducer assume that gradients arrive in parameter order."""
 rebuild_buckets = _method(Part.IN_PLACE, "torch.distributed:Reducer._rebuild_buckets")
+HAS_REBUILT_BUCKETS: Final = _attribute(
+    Part.IN_PLACE, "DDP._has_rebuilt_buckets", lambda: _stub_of(_DDP)
+)
+"""Whether one of the wrapper's own forward passes has regrouped its buckets."""
 zeros_like_buckets = _method(
     Part.IN_PLACE, "torch.distributed:Reducer._get_zeros_like_grad_buckets"
 )

@@ -33,7 +33,7 @@ OF_PYTHON = re.compile(
     r"|_exit|_shutdown|_NormalAccessor|_run_module_as_main|_signal|_socket|_StringGlobber)"
 )
 OF_OTHER_LIBRARIES = re.compile(r"(jax|h5py|numpy|np)\..*|_resolve_filesystem_and_path")
-OURS = re.compile(r"_distroml_.*|_T|distroml\..*|before\._\w+")
+OURS = re.compile(r"(.*\.)?_distroml_.*|_T|distroml\..*|before\._\w+")
 """``before`` is an earlier object of the same class."""
 NOT_OF_TORCH = {
     "runtime/control/worker_side/libraries.py": {"_tensor.py"},
@@ -67,6 +67,9 @@ NOT_OF_TORCH = {
     "runtime/script/inside/fronts/loops/nest.py": {"_objects"},
     "runtime/script/inside/state/edits/schedules.py": {"_momentum"},
     "runtime/script/inside/injected/standby/guard/policy.py": {"__KMP_REGISTERED_LIB_"},
+    "runtime/script/inside/injected/standby/sandbox/services/hub.py": {"huggingface_hub.utils._http"},
+    "runtime/script/inside/injected/standby/sandbox/services/trackers.py": {"_deliver", "_local_step", "_publish", "_step"},
+    "runtime/script/inside/injected/evidence/collectives.py": {"_dtypes", "_sizes"},
     "runtime/script/inside/state/logs/buffers.py": {"_buffer"},
     "runtime/script/inside/groups/detachable/taint.py": {"_like"},
     "runtime/script/inside/groups/detachable/work.py": {"work._real"},
