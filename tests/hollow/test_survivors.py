@@ -1,5 +1,6 @@
 """The healthy ranks of a marked loop on hollow GPUs keep their processes, with torch's default timers."""
 
+import re
 import signal
 
 import pytest
@@ -76,7 +77,8 @@ def test_a_failed_link_replaces_no_process(start, habits):
     assert [stay(run, 0), stay(run, 1)] == [True, True], run.out + run.err
     assert "lost the connection to a peer" in run.story
     assert "NVLink errors" in run.story
-    assert "UserWarning" not in run.err
+    # Under torchrun too, torch warns of a barrier in a group without `device_id`.
+    assert re.findall(r"UserWarning: (\w+)", run.err) == ["barrier"] * (habits == "barrier")
     assert {(call.blocking, call.nvls) for call in run.network.calls("connect")} == {(False, "")}
 
 
