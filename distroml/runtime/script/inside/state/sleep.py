@@ -14,7 +14,7 @@ import mmap
 import weakref
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, Final
+from typing import Final
 
 import torch
 from torch import Tensor, UntypedStorage, nn
@@ -26,10 +26,10 @@ from distroml.common.host.memory.own_memory import trim_heap
 from distroml.model.layout.obstacles import NotWarm, Obstacle
 from distroml.runtime.script.inside import rehearsal
 from distroml.runtime.script.inside.state.capture import shards
+from distroml.runtime.script.inside.state.capture.bucket_views import buckets_of
 from distroml.runtime.script.inside.state.capture.models import ModelState
 from distroml.runtime.script.inside.state.capture.optimizers import loads_as_usual
 from distroml.runtime.script.inside.state.inventory.objects import has_captured_graph
-from distroml.runtime.training import torch_compat
 from distroml.runtime.training.communication.backends.renamed import empty_cache
 from distroml.runtime.training.state.values.seeding import accelerator_in_use
 from distroml.runtime.training.state.values.torch_calls import tensors_among
@@ -150,23 +150,11 @@ def _await_release(sleep: Sleep | None) -> None:
 def _scratch_of(models: Iterable[nn.Module]) -> list[Tensor]:
     """Return the gradients of some models, and the buckets in which DDP sums them."""
     found: list[Tensor] = []
-
-    class Seeing(torch_compat.TorchDispatchMode):
-        def __torch_dispatch__(self, call: Any, _: Any, given: Any, named: Any = None) -> Any:
-            if call is not torch.ops.aten.zeros_like.default:
-                return call(*given, **(named or {}))
-            found.append(given[0])
-            return given[0]
-
     for model in models:
         found += (weight.grad for weight in model.parameters() if weight.grad is not None)
         wrappers = [part for part in model.modules() if isinstance(part, DistributedDataParallel)]
-        for wrapper in wrappers:
-            if hasattr(wrapper, "reducer"):
-                with Seeing():
-                    torch_compat.zeros_like_buckets(wrapper.reducer)
-    tensors, found[:] = [*found], []  # the class outlives this call
-    return tensors
+        found += (bucket.buffer() for wrapper in wrappers for bucket in buckets_of(wrapper))
+    return found
 
 
 def _slots_of(optimizers: Sequence[Optimizer]) -> list[Tensor]:

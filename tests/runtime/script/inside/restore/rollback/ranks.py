@@ -4,7 +4,10 @@ import socket
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import contextmanager
 
+import torch
+
 from distroml.runtime.script.inside.restore.rollback.plans import RankInfo
+from distroml.runtime.script.inside.state.capture.digests import digests_of
 from distroml.runtime.script.worker.processes.store.server import BACKLOG, StoreServer
 
 PATIENCE_S = 600
@@ -48,3 +51,12 @@ def on_each(work, *arguments):
         return [call.result() for call in calls]
     finally:
         pool.shutdown(wait=False)
+
+
+def blobs_of(state):
+    """Return a copy of a rank's state by digest, with its manifest under ``b"outline"``."""
+    captured = state.capture()
+    digests = digests_of(captured.tensors)
+    outline = torch.frombuffer(captured.outline(digests), dtype=torch.uint8)
+    blobs = {b"outline": outline} | dict(zip(digests, captured.tensors, strict=True))
+    return {key: one.detach().clone().reshape(-1).view(torch.uint8) for key, one in blobs.items()}

@@ -19,11 +19,11 @@ from distroml.runtime.script.inside.fronts.frameworks.shared.gradients import Le
 from distroml.runtime.script.inside.restore.replay.snapshots import snapshot as in_place
 from distroml.runtime.script.inside.restore.rollback.blobs.tensors import State
 from distroml.runtime.script.inside.state.capture import pickling
-from distroml.runtime.script.inside.state.capture.digests import digests_of
 from distroml.runtime.script.inside.state.inventory import Inventory
 from distroml.runtime.script.inside.state.inventory.objects import ScriptObjects
 from distroml.runtime.script.inside.state.variables.carried import Variables
 from tests.runtime.script.inside.restore.replay.snapshots.undisturbed import Undisturbed
+from tests.runtime.script.inside.restore.rollback.ranks import blobs_of
 
 
 class Average:
@@ -95,18 +95,8 @@ def from_memory(script: Script) -> SimpleNamespace:
     with ThreadPoolExecutor() as thread:  # or the test's own variables would be the script's
         objects = thread.submit(ScriptObjects, passed, None).result()
     state = State(Inventory([script.model], [script.optimizer], {"": objects}))
-
-    def save() -> Any:
-        captured = state.capture()
-        digests = digests_of(captured.tensors)
-        outline = torch.frombuffer(captured.outline(digests), dtype=torch.uint8)
-        blobs = {b"outline": outline} | dict(zip(digests, captured.tensors, strict=True))
-        return {
-            key: one.detach().clone().reshape(-1).view(torch.uint8) for key, one in blobs.items()
-        }
-
     return SimpleNamespace(
-        save=save, load=lambda blobs: state.restore(next(iter(blobs)), blobs.get)
+        save=lambda: blobs_of(state), load=lambda blobs: state.restore(b"outline", blobs.get)
     )
 
 

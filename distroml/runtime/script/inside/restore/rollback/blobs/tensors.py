@@ -253,7 +253,9 @@ class State:
             # First, since it has collectives, and what follows may fail on one rank alone.
             for wrapper, order in zip(self._buckets, outline.buckets, strict=True):
                 wrapper.load_state_dict(order)
-            self._restore_trained(state, outline, apart, targets.unshared, copy)
+            self._restore_trained(state, outline, apart, targets.unshared | self._views(), copy)
+        for wrapper in self._buckets:
+            wrapper.place_gradients()
         self._check_restored(outline.trained)
         self._restore_others(state, apart.loads(outline.others), set(outline.replaced))
 
@@ -279,6 +281,12 @@ class State:
             self._optimizers,
             lambda: apart.loads_into(outline.optimizers, addresses.OPTIMIZERS, targets),
         )
+
+    def _views(self) -> dict[addresses.Place, Tensor]:
+        """Return the parts of DDP's buckets into which gradients are loaded, by place."""
+        views = {one: view for buckets in self._buckets for one, view in buckets.views().items()}
+        numbered = enumerate(self._with_gradients())
+        return {(addresses.GRADIENTS, at): views[one] for at, one in numbered if one in views}
 
     def _roots(self) -> dict[str, Any]:
         return addresses.trained_roots(self._with_gradients(), self._optimizers)
