@@ -8,6 +8,7 @@ from distroml.cli.report.verdicts import wrapped
 from distroml.common.text.quantities import first_of
 from distroml.common.text.sizes import size
 from distroml.model.layout.obstacles import NotWarm
+from distroml.model.layout.script_facts import MAX_TURNS
 from distroml.model.nodes.names import host_of
 from distroml.spec.scripts import REHEARSE_AFTER
 
@@ -81,7 +82,7 @@ def coverage(job: JobView, own_host: str = "") -> str:
         return "a spare is warm for whichever host is lost"
     if not why and any(readiness == "cold" for _, readiness in turns):
         return ""  # those ranks have yet to record their setup, or say themselves why they cannot
-    why = why or "a spare rehearses up to eight hosts, with one rank on each of its slots"
+    why = why or f"a spare rehearses up to {MAX_TURNS} hosts, with one rank on each of its slots"
     if not covered:
         return f"a spare is warm for {len(warm)} of {len(job['workers'])} ranks, but for no whole host: {why}"
     names = first_of(

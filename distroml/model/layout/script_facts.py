@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from enum import StrEnum
+from typing import Final
 
 from msgspec import Struct
 
@@ -10,6 +11,9 @@ from distroml.model.jobs.evidence.ends import Raised
 from distroml.model.jobs.evidence.warnings import Numerics, Pace
 from distroml.model.layout.obstacles import Obstacle
 from distroml.model.layout.script_plan import Plan
+
+MAX_TURNS: Final = 8
+"""The number of nodes for which a spare prepares. Each costs it a process, with a context on its GPU."""
 
 
 class Recovery(StrEnum):

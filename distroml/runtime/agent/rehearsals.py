@@ -8,18 +8,15 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from distroml.model import Generation, Job, JobStatus, Member, Node, NodeStatus
-from distroml.model.layout.script_facts import Handover
+from distroml.model.layout.script_facts import MAX_TURNS, Handover
 from distroml.model.reports import WorkerFact
 from distroml.runtime.agent.assignment import Process
 from distroml.runtime.control.messages import Join, Rehearse
-
-MAX_TURNS: Final = 8
-"""The number of nodes for which a spare prepares. Each costs it a process, with a context on its GPU."""
 
 
 class Part(NamedTuple):

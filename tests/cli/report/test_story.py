@@ -231,7 +231,7 @@ def with_spare(*readiness, hosts="abc", why=""):
         (
             with_spare(*["warm"] * 8, hosts="abcdefghi"),
             "a spare is warm for 8 of 9 hosts (a, b, c, d, e, f, g, h), and not for the others: "
-            "a spare rehearses up to eight hosts, with one rank on each of its slots",
+            "a spare rehearses up to 8 hosts, with one rank on each of its slots",
         ),
     ],
 )

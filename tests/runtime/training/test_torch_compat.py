@@ -69,7 +69,6 @@ NOT_OF_TORCH = {
     "runtime/script/inside/injected/standby/guard/policy.py": {"__KMP_REGISTERED_LIB_"},
     "runtime/script/inside/injected/standby/sandbox/services/hub.py": {"huggingface_hub.utils._http"},
     "runtime/script/inside/injected/standby/sandbox/services/trackers.py": {"_deliver", "_local_step", "_publish", "_step"},
-    "runtime/script/inside/injected/evidence/collectives.py": {"_dtypes", "_sizes"},
     "runtime/script/inside/state/logs/buffers.py": {"_buffer"},
     "runtime/script/inside/groups/detachable/taint.py": {"_like"},
     "runtime/script/inside/groups/detachable/work.py": {"work._real"},

@@ -78,6 +78,11 @@ def network_error_in(text: str) -> str | None:
     return None if _MISUSED_NETWORK.search(text) else _first_line(_OF_THE_NETWORK, text)
 
 
+def is_error_of_nccl(text: str) -> bool:
+    """Return whether ``text`` has an error that NCCL itself has reported, unlike a timeout of torch's watchdog."""
+    return "NCCL error" in text
+
+
 def names_device_or_network(text: str) -> bool:
     """Return whether ``text`` has an error of a device or the network, whoever is at fault."""
     return bool(_OF_THE_DEVICE.search(text) or _OF_THE_NETWORK.search(text))

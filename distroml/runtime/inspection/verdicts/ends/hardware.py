@@ -11,7 +11,11 @@ from distroml.common.text.quantities import numbered
 from distroml.model import FailureKind
 from distroml.model.jobs.evidence.causes import CAUSES, CauseCode
 from distroml.model.reports import is_peer_connection_error
-from distroml.runtime.accelerators.health.device_errors import device_error_in, network_error_in
+from distroml.runtime.accelerators.health.device_errors import (
+    device_error_in,
+    is_error_of_nccl,
+    network_error_in,
+)
 from distroml.runtime.inspection.verdicts.ends.end import MAX_QUOTED_CHARACTERS, End
 from distroml.runtime.inspection.verdicts.ends.errors import MAX_HEADLINE_CHARACTERS
 from distroml.runtime.inspection.verdicts.ends.tracebacks import brief, quoted
@@ -94,7 +98,7 @@ def link(end: End) -> Verdict | None:
     )
     if len({*end.setting.nodes.values()}) > 1:
         advice = CAUSES[CauseCode.NETWORK].advice
-    elif "NCCL error" in text:
+    elif is_error_of_nccl(text):
         advice = "Look for Xid and NVLink errors in the host's kernel log. NCCL_DEBUG=WARN shows what NCCL has seen."
     else:
         advice = "Check that all ranks reach the same collectives in time, and that none leaves its process group early."

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from distroml.model.layout.obstacles import NotWarm, Obstacle
 from distroml.model.reports import CRASHES, fatal_signal, is_peer_connection_error
-from distroml.runtime.accelerators.health.device_errors import network_error_in
+from distroml.runtime.accelerators.health.device_errors import is_error_of_nccl, network_error_in
 from distroml.runtime.control.messages import Join
 from distroml.runtime.control.worker_side.barriers import BarrierTimeout, WorkerBarriers
 from distroml.runtime.control.worker_side.console import say
@@ -165,7 +165,7 @@ class WarmRecovery:
         is_own = fatal_signal(exit_code) in CRASHES or (
             error and not is_peer_connection_error(error)
         )
-        is_link = "NCCL error" in (network_error_in(last_words) or "")
+        is_link = is_error_of_nccl(network_error_in(last_words) or "")
         if is_own and not (obstacle or is_link):
             obstacle = NotWarm.FIRST_STEP_FAILED(error=error or "it crashed")
         if not obstacle:

@@ -199,7 +199,7 @@ def _bytes_of(entry: dict[str, Any]) -> int:
     """Return the size of a collective's inputs or of its outputs, whichever is larger."""
 
     def total(side: str) -> int:
-        tensors = zip(entry.get(f"{side}_dtypes", ()), entry.get(f"{side}_sizes", ()))
+        tensors = zip(*(entry.get(f"{side}_{part}", ()) for part in ("dtypes", "sizes")))
         return sum(_ELEMENT_BYTES.get(dtype, 4) * math.prod(sizes) for dtype, sizes in tensors)
 
     return max(total("input"), total("output"))
