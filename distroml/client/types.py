@@ -118,6 +118,12 @@ class Protection(TypedDict):
     plan: NotRequired[Plan | None]
 
 
+class Checked(TypedDict):
+    replicas_step: NotRequired[int | None]
+    rates_step: NotRequired[int | None]
+    batches_step: NotRequired[int | None]
+
+
 class PlatformView(TypedDict):
     processor: str
     instructions: str
@@ -222,6 +228,7 @@ class ArchivedRunView(TypedDict):
     skipped_steps: NotRequired[list[list[int]]]
     audits_all: NotRequired[bool]
     protection: NotRequired[Protection | None]
+    checked: NotRequired[Checked | None]
     result: ResultView | None
     trackers: NotRequired[dict[str, TrackerView]]
     trace_id: NotRequired[str | None]
@@ -871,7 +878,7 @@ class ImportView(TypedDict):
     assumed: list[str]
 
 
-FailureKind = Literal["checkpoint_away", "corrupt_checkpoint", "corrupt_state", "diverged", "error", "exit", "gpu", "hang", "heavy_data", "miscalculation", "node_left", "node_lost", "node_restarted", "not_finite", "slow_host", "slow_rank", "spike", "start_timeout", "state_gone"]
+FailureKind = Literal["checkpoint_away", "corrupt_checkpoint", "corrupt_state", "diverged", "error", "exit", "gpu", "hang", "heavy_data", "miscalculation", "node_left", "node_lost", "node_restarted", "not_finite", "other_rounding", "replicas_differ", "same_batches", "same_order", "skipped_updates", "slow_host", "slow_rank", "spike", "start_timeout", "state_gone"]
 
 
 class Stack(TypedDict):
@@ -1031,6 +1038,53 @@ class SlowClues(TypedDict):
     usual: Pace
 
 
+Why = Literal["at_start", "bypass", "no_sync", "not_summed", "optimizer_state", "optimizer_step", "own_change", "rates", "rounding"]
+
+
+class Apart(TypedDict):
+    why: Why
+    ranks: list[int]
+    odd: NotRequired[list[int]]
+    step: int
+    equal_step: NotRequired[int | None]
+    last_step: NotRequired[int]
+    has_replicas: NotRequired[bool]
+    values: NotRequired[list[list[Any]]]
+    parameter: NotRequired[str]
+    parameters: NotRequired[list[Any] | None]
+    line: NotRequired[str]
+
+
+class SameBatches(TypedDict):
+    ranks: list[int]
+    size: int
+    step: int
+    last_step: int
+    line: NotRequired[str]
+
+
+SameOrder = list[Any]
+
+
+Skips = list[Any]
+
+
+class Spare(TypedDict):
+    ranks: list[int]
+    node: str
+    platform: str
+    former_node: str
+    former_platform: str
+
+
+class ScriptFinding(TypedDict):
+    apart: NotRequired[Apart | None]
+    same_batches: NotRequired[SameBatches | None]
+    same_order: NotRequired[SameOrder | None]
+    skips: NotRequired[Skips | None]
+    spare: NotRequired[Spare | None]
+
+
 class Clues(TypedDict):
     echoes: NotRequired[list[int]]
     others: NotRequired[list[int]]
@@ -1041,6 +1095,7 @@ class Clues(TypedDict):
     ending: NotRequired[EndEvidence | None]
     not_finite: NotRequired[NotFiniteClues | None]
     slow: NotRequired[SlowClues | None]
+    finding: NotRequired[ScriptFinding | None]
 
 
 CauseCode = Literal["device", "grows", "host_leaves", "host_lost", "host_silent", "in_place_failed", "killed", "left_early", "loader_killed", "network", "no_save_yet", "not_adopted", "not_waiting", "other", "own_error", "own_error_again", "setup_repeated", "standstill", "state_refused", "state_unusable", "store_outdated", "suspended", "timeout", "unresponsive", "warm_failed"]
@@ -1082,7 +1137,7 @@ class Cause(TypedDict):
 Remedy = Literal["move", "none", "restart", "roll_back", "stop"]
 
 
-VerdictKind = Literal["crash", "device", "disk_full", "exception", "exit", "hang", "host_lost", "killed", "network", "not_finite", "other", "out_of_memory", "planned", "slow_rank"]
+VerdictKind = Literal["crash", "data", "device", "disk_full", "exception", "exit", "hang", "host_lost", "killed", "network", "not_finite", "other", "out_of_memory", "planned", "replicas", "rounding", "slow_rank"]
 
 
 class Verdict(TypedDict):
@@ -1186,6 +1241,7 @@ class JobView(TypedDict):
     skipped_steps: NotRequired[list[list[int]]]
     audits_all: NotRequired[bool]
     protection: NotRequired[Protection | None]
+    checked: NotRequired[Checked | None]
     result: ResultView | None
     trackers: NotRequired[dict[str, TrackerView]]
     trace_id: NotRequired[str | None]

@@ -67,7 +67,8 @@ INTRODUCED: Final[dict[int, str]] = {
     "the time before a script's first step is not counted as training, "
     "incidents keep the evidence for their verdicts, scripts get warnings, and scripts have spares",
     19: "incidents keep the code of their cause, why no restart followed and what a restart appended to, "
-    "lost time runs from the last step, a script restarts early if all of its ranks wait, and spares are tried in turn",
+    "lost time runs from the last step, a script restarts early if all of its ranks wait, spares are tried in turn, "
+    "and a script is warned if its ranks do not train one model",
 }
 
 
@@ -187,6 +188,8 @@ class Feature:
     """A script can have spares, and a planned move waits until they have rehearsed."""
     CAUSE_CODES: Final = 19
     """An incident keeps its cause's code and moment, and the time that it has lost runs from the last step."""
+    FINDINGS: Final = 19
+    """A script is warned if its ranks do not train one model on different data."""
     SPARES_IN_TURN: Final = 19
     """After a hang, a spare is tried in the place of a host, and that restart is no strike."""
 
@@ -424,12 +427,14 @@ FIELDS: Final[dict[str, int]] = {
     "Cause.exchanged": 19,
     "Cause.moment": 19,
     "Cause.refusal": 19,
+    "Clues.finding": 19,
     "EndEvidence.is_at_exit": 19,
     "FailGeneration.appended": 19,
     "FinishRun.appended": 19,
     "GroupProgress.has_started": 19,
     "GroupProgress.pending_bytes": 19,
     "Incident.appended": 19,
+    "Result.checked": 19,
     "Standing.device": 19,
     "Standing.gpu": 19,
     "Standing.timeout_s": 19,

@@ -11,6 +11,11 @@ const TITLES: Partial<Record<Schema["FailureKind"], string>> = {
   slow_host: "Slow host",
   heavy_data: "Heavy data",
   slow_rank: "Slow rank",
+  replicas_differ: "Replicas differ",
+  same_batches: "Same batches",
+  same_order: "Same order",
+  skipped_updates: "Skipped updates",
+  other_rounding: "Other rounding",
 };
 const MOST_RANGES = 6;
 

@@ -10,6 +10,7 @@ from distroml.cli.report.verdicts import COLUMNS, INDENT, verdict_of, wrapped
 from distroml.common.text.quantities import counted, duration, first_of
 from distroml.model.jobs.evidence.causes import REFUSALS, Refusal
 from distroml.model.jobs.evidence.sentences import code_in, refusal_in
+from distroml.model.jobs.evidence.warnings import Course
 
 if TYPE_CHECKING:
     from distroml.client.types import IncidentView, JobView, TimelineView
@@ -67,6 +68,21 @@ def _side_effects(incidents: Sequence[IncidentView]) -> Iterator[str]:
         )
 
 
+def checked_text(job: JobView) -> str:
+    """Return a sentence on what the comparison of a script's ranks has last found in order, or an empty string."""
+    checked = job.get("checked") or {}
+    facts = (
+        ("their replicas were equal", checked.get("replicas_step")),
+        ("their learning rates were equal", checked.get("rates_step")),
+        ("their batches differed", checked.get("batches_step")),
+    )
+    if not (found := {text: step for text, step in facts if step}):
+        return ""
+    *others, last = found
+    listed = f"{', '.join(others)}{',' * (len(others) > 1)} and {last}" if others else last
+    return f"The ranks were last compared at step {min(found.values()):,}: {listed}."
+
+
 def cause_code(incident: IncidentView) -> str | None:
     """Return the code of an incident's cause. That of an older node has one only if DistroML has ended its script."""
     cause = incident["cause"]
@@ -94,6 +110,13 @@ def why_final(job: JobView, final: IncidentView) -> str:
         return ""
     grounds = REFUSALS[Refusal(refusal)]
     return f"{grounds.reason.format(limit=limit)}. {grounds.advice}".strip()
+
+
+def is_finding(incident: IncidentView) -> bool:
+    """Return whether an incident warns that a script does not train as it is meant to, and not just that it is slow."""
+    clues = incident["cause"].get("clues") or {}
+    not_finite = clues.get("not_finite")
+    return bool(clues.get("finding") or (not_finite and not_finite["finding"][0] != Course.PASSING))
 
 
 def is_failure(incident: IncidentView) -> bool:

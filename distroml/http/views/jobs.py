@@ -21,11 +21,13 @@ from distroml.http.views.layouts import LayoutView, layout_view
 from distroml.http.views.pins import PinView, pin_views
 from distroml.http.views.positions import Facts
 from distroml.model import ASSIGNED, WAITING, WITHOUT_SLOTS, Generation, Job, JobStatus, levels
+from distroml.model.jobs.evidence.replicas import Checked
 from distroml.model.jobs.incidents import FailureKind
 from distroml.model.jobs.job import refuses_nondeterminism
 from distroml.model.jobs.saved import UnstoredKind
 from distroml.model.layout.protection import Protection, protection_of
 from distroml.model.layout.script_facts import SpareFact
+from distroml.model.layout.series import checked_of
 from distroml.model.reports import Standby, StepTiming, WorkerFact, first_not_finite
 from distroml.runtime.history.newest import Newest
 from distroml.spec import JobSpec, tracking
@@ -310,6 +312,12 @@ class JobView(Struct, frozen=True, kw_only=True):
             description="what a failure would cost now; null without ranks, or while that is not known"
         ),
     ] = None
+    checked: Annotated[
+        Checked | None,
+        Meta(
+            description="what the newest comparison of a script's ranks has found in order; null if nothing, and after a failure"
+        ),
+    ] = None
     result: ResultView | None
     trackers: dict[str, TrackerView] = {}
     trace_id: Annotated[
@@ -353,6 +361,7 @@ class Progress(TypedDict):
     not_finite: dict[str, str]
     not_finite_step: int | None
     protection: Protection | None
+    checked: Checked | None
 
 
 class JobList(Struct, frozen=True):
@@ -504,6 +513,7 @@ def progress_of(job: Job, facts: Facts, newest: Newest, now: float, level: int) 
         "not_finite_step": job.not_finite_step
         or (None if job.terminal else first_not_finite(job_facts)),
         "protection": protection_of(job, job_facts),
+        "checked": job.result.checked if job.result else checked_of(job_facts),
     }
 
 

@@ -47,6 +47,14 @@ class FailureKind(StrEnum):
     """A rank is slow, and its shard takes as long on another node."""
     SLOW_RANK = "slow_rank"
     """A rank is slow for another reason, such as data loading, or for an unknown one."""
+    REPLICAS_DIFFER = "replicas_differ"
+    """The ranks of a script have different replicas of its weights, or optimizers that do not agree."""
+    SAME_BATCHES = "same_batches"
+    SAME_ORDER = "same_order"
+    SKIPPED_UPDATES = "skipped_updates"
+    """A script's gradient scaler keeps skipping updates, or its gradients keep being NaN."""
+    OTHER_ROUNDING = "other_rounding"
+    """A spare rounds differently from the host that it has replaced."""
 
 
 class Remedy(StrEnum):
@@ -76,7 +84,17 @@ HOST_FAULTS = frozenset(
 """The anomalies in which a host produced incorrect values."""
 SLOWNESS = frozenset({FailureKind.SLOW_HOST, FailureKind.HEAVY_DATA, FailureKind.SLOW_RANK})
 """The anomalies that cost only time."""
-ANOMALIES = HOST_FAULTS | SLOWNESS | {FailureKind.SPIKE}
+FINDINGS = frozenset(
+    {
+        FailureKind.REPLICAS_DIFFER,
+        FailureKind.SAME_BATCHES,
+        FailureKind.SAME_ORDER,
+        FailureKind.SKIPPED_UPDATES,
+        FailureKind.OTHER_ROUNDING,
+    }
+)
+"""The anomalies in which a script's ranks do not train as it means them to. They exist from ``Feature.FINDINGS`` on."""
+ANOMALIES = HOST_FAULTS | SLOWNESS | FINDINGS | {FailureKind.SPIKE}
 """The failure types that the ranks' own health checks detect."""
 BLAMELESS = ANOMALIES | frozenset(
     {

@@ -7,6 +7,7 @@ from msgspec import Struct
 from distroml.model.datasets.dataset import DatasetVersion, PathPin, PinnedDataset
 from distroml.model.jobs.accounting.timelines import Timeline
 from distroml.model.jobs.accounting.timesheets import Timesheet
+from distroml.model.jobs.evidence.replicas import Checked
 from distroml.model.jobs.generations import Generation
 from distroml.model.jobs.health import JobHealth, last_verified
 from distroml.model.jobs.incidents import Attempt, Culprit, Incident
@@ -57,6 +58,8 @@ class Result(Struct, frozen=True, gc=False, kw_only=True):
     """The first step whose loss was NaN or infinite."""
     skipped_steps: tuple[tuple[int, int], ...] = ()
     """Inclusive ranges of steps whose batches were skipped."""
+    checked: Checked | None = None
+    """What the last comparison of a script's ranks has found in order."""
 
 
 class Ending(Struct, frozen=True, gc=False, kw_only=True):

@@ -8,6 +8,7 @@ from typing import Final
 from msgspec import Struct
 
 from distroml.model.jobs.evidence.ends import Raised
+from distroml.model.jobs.evidence.replicas import Comparisons
 from distroml.model.jobs.evidence.warnings import Numerics, Pace
 from distroml.model.layout.obstacles import Obstacle
 from distroml.model.layout.script_plan import Plan
@@ -137,6 +138,7 @@ class ScriptFact(Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True
     writing: Writing | None = None
     numerics: Numerics | None = None
     pace: Pace | None = None
+    comparisons: Comparisons | None = None
     raised: Raised | None = None
     """The exception with which the script is leaving. Its exit handlers may take long."""
     has_returned: bool = False

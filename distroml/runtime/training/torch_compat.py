@@ -821,6 +821,24 @@ _late(Part.SCRIPTS, "torch:_C._dynamo.eval_frame._FrameAction")
 _late(Part.SCRIPTS, "torch:_C._dynamo.eval_frame._FrameExecStrategy")
 _late(Part.SCRIPTS, "torch.distributed.tensor:DTensor._local_tensor")
 _late(Part.SCRIPTS, "torch.nn.parallel:DistributedDataParallel._distributed_broadcast_coalesced")
+_late(Part.SCRIPTS, "torch.nn.parallel:DistributedDataParallel._build_debug_param_to_name_mapping")
+_late(Part.SCRIPTS, "torch.nn.parallel:DistributedDataParallel._pre_forward")
+_attribute(Part.SCRIPTS, "DDP._comm_hooks", lambda: _stub_of(_DDP))
+_attribute(
+    Part.SCRIPTS,
+    "DDP._join_config",
+    lambda: _stub_of(resolve_name("torch.distributed.algorithms.join:Joinable")),
+)
+_attribute(
+    Part.SCRIPTS,
+    "FSDPState._state_ctx",
+    lambda: _stub_of(resolve_name("torch.distributed.fsdp._fully_shard._fsdp_state:FSDPState")),
+)
+_attribute(Part.SCRIPTS, "DDP._module_parameters", lambda: _stub_of(_DDP))
+_late(Part.SCRIPTS, "torch.distributed.fsdp._fully_shard._fsdp_state:FSDPState._root_pre_forward")
+_late(Part.SCRIPTS, "torch.nn.utils.clip_grad:_get_total_norm")
+_attribute(Part.SCRIPTS, "GradScaler._per_optimizer_states", _SCALER)
+_attribute(Part.SCRIPTS, "GradScaler._scale", _SCALER)
 _late(Part.SCRIPTS, "torch.utils.data.dataloader:_BaseDataLoaderIter")
 _late(Part.SCRIPTS, "torch.utils.data.dataloader:_SingleProcessDataLoaderIter._next_data")
 _late(Part.SCRIPTS, "torch.utils.data.dataloader:_MultiProcessingDataLoaderIter._next_data")

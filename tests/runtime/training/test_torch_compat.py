@@ -67,8 +67,15 @@ NOT_OF_TORCH = {
     "runtime/script/inside/fronts/loops/nest.py": {"_objects"},
     "runtime/script/inside/state/edits/schedules.py": {"_momentum"},
     "runtime/script/inside/injected/standby/guard/policy.py": {"__KMP_REGISTERED_LIB_"},
-    "runtime/script/inside/injected/standby/sandbox/services/hub.py": {"huggingface_hub.utils._http"},
-    "runtime/script/inside/injected/standby/sandbox/services/trackers.py": {"_deliver", "_local_step", "_publish", "_step"},
+    "runtime/script/inside/injected/standby/sandbox/services/hub.py": {
+        "huggingface_hub.utils._http"
+    },
+    "runtime/script/inside/injected/standby/sandbox/services/trackers.py": {
+        "_deliver",
+        "_local_step",
+        "_publish",
+        "_step",
+    },
     "runtime/script/inside/state/logs/buffers.py": {"_buffer"},
     "runtime/script/inside/groups/detachable/taint.py": {"_like"},
     "runtime/script/inside/groups/detachable/work.py": {"work._real"},
@@ -194,6 +201,7 @@ def test_private_torch_names_used_inside_scripts_are_declared() -> None:
     declared.append("_dump_nccl_trace")  # only builds with NCCL have it, so it cannot be probed
     declared.append("_cuda_hasPrimaryContext")  # likewise, only builds with CUDA
     declared.append("_torchdynamo_disable")  # a mark on functions, which only torch's code names
+    declared += ("_fsdp_param_group", "_fsdp_param_groups")  # each release has one of them
     private_parts = [
         {part for name in names for part in name.split(".") if part.startswith("_")}
         for names in (set().union(*inside), declared)

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 from distroml.cli.report.record.format import Launcher, Record
 from distroml.cli.report.summary import (
     after_step,
+    checked_text,
     final_failure,
     is_failure,
     repeated,
@@ -158,6 +159,7 @@ def _summary(record: Record, fate: Fate, title: str) -> list[str]:
     lines = summary_lines(job, incidents, record.timeline, subject=subject, outcome=fate.outcome)
     if job["status"] not in ("COMPLETED", "RUNNING") and fate.outcome == "":
         lines += wrapped(_reason(record))
+    lines += wrapped(checked_text(job))
     if (lacking := job["incidents"] - len(incidents)) > 0:
         lines += wrapped(f"The record lacks {lacking:,} of its failures and warnings.")
     return [*wrapped(head), *lines, *wrapped(fate.remark)]

@@ -7,6 +7,7 @@ from typing import Final
 from msgspec import Struct
 
 from distroml.model.jobs.evidence.ends import EndEvidence
+from distroml.model.jobs.evidence.replicas import ScriptFinding
 from distroml.model.jobs.evidence.warnings import NotFiniteClues, SlowClues
 
 MAX_NAMED_RANKS: Final = 1024
@@ -32,4 +33,5 @@ class Clues(Struct, frozen=True, gc=False, kw_only=True):
     """What the first rank's process and host showed, if it ran a script."""
     not_finite: NotFiniteClues | None = None
     slow: SlowClues | None = None
-    """The evidence for a warning about a script, which has one of these two and nothing else."""
+    finding: ScriptFinding | None = None
+    """The evidence for a warning about a script, which has one of these three and nothing else."""

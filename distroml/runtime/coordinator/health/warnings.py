@@ -1,4 +1,4 @@
-"""Compares the ranks of a script, and warns of values that are not finite and of ranks that hold up the others. Pure.
+"""Compares the ranks of a script, and warns of values that are not finite, of slow ranks, and of ``findings``. Pure.
 
 A warning is recorded as an anomaly that needs no remedy, and of a kind that marks no host.
 """
@@ -28,6 +28,7 @@ from distroml.model.jobs.health import Anomaly, Suspect
 from distroml.model.levels import Feature
 from distroml.model.reports import WorkerFact
 from distroml.runtime.coordinator.decisions import Decision, RunView, Turn, at_work
+from distroml.runtime.coordinator.health.findings import findings
 
 SLOWER: Final = 1.8
 """The factor by which a slow rank's own time exceeds that of the others."""
@@ -46,7 +47,12 @@ def warnings_on(turn: Turn, job: Job) -> list[Decision]:
         return []
     run = at_work(job, turn.facts)
     earlier = [incident.cause.clues for incident in job.health.incidents if incident.cause.clues]
-    commands = (_of_numerics(run, earlier), _of_pace(run, earlier))
+    commands = [_of_numerics(run, earlier), _of_pace(run, earlier)]
+    if turn.level >= Feature.FINDINGS:
+        commands += (
+            _command(run, kind, step, reason, (), Clues(finding=finding))
+            for kind, step, reason, finding in findings(run, turn.facts, is_over=_is_over(run))
+        )
     return [
         Decision(action=command, reason=command.anomaly.reason, together=True)
         for command in commands
@@ -62,10 +68,7 @@ def _of_numerics(run: RunView, earlier: list[Clues]) -> RecordAnomaly | None:
     }
     if not any(report.is_settled for report in reports.values()):
         return None
-    facts = run.ranks.values()
-    size = len(run.generation.members)
-    is_over = any(map(_has_failed, facts)) or sum(bool(fact.outcome) for fact in facts) == size
-    clues = first_not_finite(reports, size, is_over=is_over)
+    clues = first_not_finite(reports, len(run.generation.members), is_over=_is_over(run))
     if clues is None:
         return None
     finding = clues.finding
@@ -78,6 +81,12 @@ def _of_numerics(run: RunView, earlier: list[Clues]) -> RecordAnomaly | None:
         f", first on {_named(ranks)}" if ranks else ""
     )
     return _command(run, FailureKind.SPIKE, finding.step, reason, ranks, Clues(not_finite=clues))
+
+
+def _is_over(run: RunView) -> bool:
+    """Return whether no further reports on the generation's steps can be expected."""
+    finished = sum(bool(fact.outcome) for fact in run.ranks.values())
+    return finished == len(run.generation.members) or any(map(_has_failed, run.ranks.values()))
 
 
 def _has_failed(fact: WorkerFact) -> bool:

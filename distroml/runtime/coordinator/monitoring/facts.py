@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from distroml.consensus.state import ClusterState
 from distroml.model import Generation, Job, JobStatus, Member, Node, NodeStatus
+from distroml.model.jobs.evidence.replicas import Rounding
 from distroml.model.reports import Former, NodeReport, WorkerFact, WorkerPhase
 from distroml.runtime.coordinator.monitoring.failure_detector import Health
 from distroml.runtime.coordinator.monitoring.hangs.deadlines import HangSettings, waits_for_data
@@ -183,6 +184,8 @@ class FirstSeen(Struct, frozen=True, gc=False, kw_only=True):
     """When a rank was last seen to wait for a registered dataset; deadlines count from there."""
     shards_since_s: dict[int, float] = {}
     """When the first durable shard was seen, by checkpoint step."""
+    roundings: dict[int, tuple[str, Rounding]] = {}
+    """The node on which each rank of a script was seen in an earlier generation, and how it rounded there."""
     abandoned_since_s: dict[int, float] = {}
     """When a rank or the manifest writer was first seen to give up, by checkpoint step."""
 
@@ -402,6 +405,7 @@ def _sighting(before: FirstSeen | None, job: Job, facts: Facts, now_s: float) ->
             generation_since_s=now_s,
             index=job.change_index,
             still_since_s=now_s,
+            roundings=(before.roundings if before else {}) | _roundings(job, facts),
         )
     same = before.status is job.status
     if same and job.generation is None:
@@ -446,6 +450,18 @@ def _sighting(before: FirstSeen | None, job: Job, facts: Facts, now_s: float) ->
         shards_since_s=_firsts(before.shards_since_s, durable, now_s),
         abandoned_since_s=_firsts(before.abandoned_since_s, abandoned, now_s),
     )
+
+
+def _roundings(job: Job, facts: Facts) -> dict[int, tuple[str, Rounding]]:
+    """Return how the ranks of earlier generations have rounded. A lost node's last report stays until it is removed."""
+    if job.spec.script is None or job.generation_number < 2:
+        return {}
+    return {
+        fact.rank: (node, fact.script.comparisons.rounding)
+        for node, fact in sorted(workers_of(job, facts), key=lambda seen: seen[1].generation)
+        if fact.run_id == job.run_id and 0 < fact.generation < job.generation_number
+        if fact.script and fact.script.comparisons and fact.script.comparisons.rounding
+    }
 
 
 def _with_silences(

@@ -10,6 +10,7 @@ from distroml.model import FailureKind, Incident
 from distroml.model.jobs.evidence.warnings import Course, NotFinite, NotFiniteClues, SlowClues
 from distroml.model.jobs.incidents import SLOWNESS
 from distroml.model.nodes.names import in_users_words
+from distroml.runtime.inspection.verdicts import findings
 from distroml.runtime.inspection.verdicts.verdict import Setting, Verdict, VerdictKind
 
 _SUSPECT: Final = re.compile(r"rank (\d+) on node")
@@ -29,6 +30,8 @@ def explain(incident: Incident, setting: Setting) -> Verdict | None:
         return _not_finite(clues.not_finite, setting)
     if clues is not None and clues.slow is not None:
         return _slow(clues.slow, setting)
+    if clues is not None and clues.finding is not None:
+        return findings.explain(clues.finding, setting)
     return _anomaly(incident, setting) if incident.anomaly else None
 
 

@@ -16,6 +16,8 @@ _HERE = os.path.dirname(__file__) + os.sep
 _STANDARD = os.path.dirname(os.__file__) + os.sep
 _DISTROML = os.path.normpath(os.path.join(_HERE, "..", "..", "..", "..")) + os.sep
 _RUNTIME = os.path.join(_DISTROML, "runtime", "")
+_HELPERS = ("torch", "accelerate", "tqdm")
+MAX_FILE_CHARACTERS = 60
 
 
 def load_alone(*parts: str) -> ModuleType:
@@ -137,6 +139,15 @@ def library_with_loops() -> str:
         counts[owner] = counts.get(owner, 0) + len(loops)
     most = max(counts, key=counts.__getitem__, default="")
     return most if counts.get(most, 0) > counts.get("", 0) else ""
+
+
+def line_of_training() -> str:
+    """Return the file and line of the nearest caller that is no part of torch or of its usual helpers, as in ``train.py:12``."""
+    for frame in frames():
+        path, package = frame.f_code.co_filename, module_of(frame).partition(".")[0]
+        if not (package in _HELPERS or is_standard(path) or is_own_file(path)):
+            return f"{os.path.basename(path)[-MAX_FILE_CHARACTERS:]}:{frame.f_lineno}"
+    return ""
 
 
 def is_importing() -> bool:

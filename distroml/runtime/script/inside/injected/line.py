@@ -124,10 +124,11 @@ _OF_STEPS = frozenset(
     (
         *("Stepped", "Trains", "Counted", "Logged", "Checked", "Paced", "Raises", "WriteFailed"),
         *("SaveBegins", "SaveEnds", "Saved", "Declared", "Loaded", "Returned"),
+        *("LooksAgain", "Grouped", "Looked", "RepeatsOrder", "Skipping", "Rounds"),
     )
 )
 """The messages that would be false in a step that is discarded."""
-_ROUTINE = frozenset(("Stepped", "Counted", "Logged", "Checked", "Paced", "InMemory"))
+_ROUTINE = frozenset(("Stepped", "Counted", "Logged", "Checked", "Paced", "InMemory", "Looked"))
 """The messages of calm training, for which the bell does not ring."""
 MAX_UNRUNG_BYTES = 24 * 1024
 """The size of the routine messages of one second at which it rings all the same, before the smallest pipe is full."""

@@ -444,6 +444,13 @@ class Rank:
     def count_steps(self, completed: Callable[[], int] | None) -> None:
         """Let the script's loop count steps instead of the optimizer hooks, or stop that with None."""
         self.own_count = completed
+        if completed is None and self._watch is not None:
+            self._watch.checks.looks.lose_count()
+
+    def compare_again(self) -> None:
+        """Have the next steps compared with those of the other ranks, which must all call this at the same step."""
+        if self._watch is not None:
+            self._watch.checks.begin()
 
     def show_pending(self, pending: Callable[[], tuple[int, bool] | None]) -> None:
         """Have stack dumps include the exchanges of a recovery in place, which torch does not record."""
@@ -576,7 +583,11 @@ class Rank:
     def _watch_training(self, imports: Imports, torch: Any) -> None:
         from .evidence.watching import watch
 
-        self._watch = watch.install(torch, imports, self._line, self._own_step)
+        self._watch = watch.install(torch, imports, self._line, self._own_step, self._is_training)
+
+    def _is_training(self) -> bool:
+        """Return whether an optimizer's step would be one of the training. A checkpoint's call may make one too."""
+        return not (self.is_dry or self._is_in_checkpoint_call())
 
     def _list_hooks(self) -> None:
         from .hooks.listing import Listing
@@ -611,7 +622,7 @@ class Rank:
 
         Several optimizers may share one training step. A new one starts when any of them steps again.
         """
-        if self.is_dry or self._is_in_checkpoint_call():
+        if not self._is_training():
             return
         is_first = not self._stepped
         if is_first or id(optimizer) in self._stepped:

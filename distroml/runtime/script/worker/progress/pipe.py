@@ -16,6 +16,15 @@ from msgspec import Meta, Struct
 
 from distroml.common.decoders import JsonDecoder
 from distroml.model.jobs.evidence.ends import Disk
+from distroml.model.jobs.evidence.replicas import (
+    Checksum,
+    Count,
+    Line,
+    Look,
+    Rounding,
+    SameOrder,
+    Skips,
+)
 from distroml.model.jobs.evidence.warnings import NotFinite, Pace
 from distroml.model.layout import obstacles
 from distroml.model.layout.obstacles import Obstacle
@@ -278,6 +287,50 @@ class Paced(News, frozen=True):
     """The script has completed a stretch of steps."""
 
     pace: Pace
+
+
+class LooksAgain(News, frozen=True):
+    """The ranks begin their comparisons anew, and may number their steps differently than before."""
+
+
+class Grouped(News, frozen=True):
+    """The script has something in common with other ranks. The fields are as in ``Series``."""
+
+    key: Checksum
+    size: Count
+    line: Line
+    names: bytes
+    optimizer_step: _Step | None
+    optimizer_state: Checksum
+
+
+class Looked(News, frozen=True):
+    """The next look of the series that was ``Grouped`` with this key."""
+
+    key: Checksum
+    look: Look
+    marks: bytes
+
+
+class Skipping(News, frozen=True):
+    """The script's updates keep failing."""
+
+    skips: Skips
+
+
+class RepeatsOrder(News, frozen=True):
+    """The script trains on an order of its samples that it has had before."""
+
+    same_order: SameOrder
+
+
+class Rounds(News, frozen=True):
+    """The script's processor has computed the fixed sample."""
+
+    rounding: Rounding
+
+
+Comparison = LooksAgain | Grouped | Looked | Skipping | RepeatsOrder | Rounds
 
 
 class Raises(News, frozen=True):

@@ -81,7 +81,9 @@ class Status:
         self.waiting_s = loop.waiting_s if loop else now_s - (progress.meets_since_s or now_s)
         numerics = progress.numerics(now_s)
         if script is not None:
-            script = replace(script, numerics=numerics, pace=progress.warnings.pace)
+            warnings = progress.warnings
+            comparisons = warnings.comparisons.report(now_s, has_ended=warnings.has_ended)
+            script = replace(script, numerics=numerics, pace=warnings.pace, comparisons=comparisons)
             script = replace(
                 script, appended=progress.appended_again, moves_data=observer.moves_data
             )

@@ -176,6 +176,8 @@ class ScriptProgress:
                 case pipe.Loaded(modified_ns=modified_ns) if not self.counted:
                     self.has_loaded = True
                     self.resume_step = self.saves.get(modified_ns, self.resume_step)
+                case _ if isinstance(message, pipe.Comparison):
+                    self.warnings.comparisons.apply(message, now_s)
         self.timing = self._clock.timing()
 
     def read(self, source: Source, readings: Iterable[Reading], now_s: float) -> None:

@@ -10,6 +10,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from distroml.model.jobs.evidence.warnings import Course, NotFinite, Numerics, Pace
+from distroml.runtime.script.worker.progress.comparisons import ComparisonEvidence
 from distroml.runtime.script.worker.progress.pipe import Checked, Paced
 
 STRETCHES: Final = 3
@@ -26,10 +27,11 @@ class WarningEvidence:
 
     def __init__(self) -> None:
         self.pace: Pace | None = None
+        self.comparisons = ComparisonEvidence()
         self._stretches: deque[Pace] = deque(maxlen=STRETCHES)
         self._numerics: Numerics | None = None
         self._found_s = 0.0
-        self._has_ended = False
+        self.has_ended = False
         self._nan_steps: list[int] = []
 
     def paced(self, message: Paced) -> None:
@@ -66,7 +68,7 @@ class WarningEvidence:
 
     def end(self) -> None:
         """Note that the script has ended, so that no later step can withdraw a finding."""
-        self._has_ended = True
+        self.has_ended = True
 
     def numerics(self, now_s: float, step_s: float) -> Numerics | None:
         """Return the report for the coordinator, given that a step takes ``step_s``."""
@@ -78,7 +80,7 @@ class WarningEvidence:
             return Numerics(finding=finding, is_settled=True, is_overdue=True, is_from_metrics=True)
         is_overdue = now_s - self._found_s >= max(PATIENCE_S, PATIENCE_STEPS * step_s)
         is_lost = numerics.finding.course is Course.LOST
-        is_settled = numerics.is_settled or self._has_ended or (is_overdue and is_lost)
+        is_settled = numerics.is_settled or self.has_ended or (is_overdue and is_lost)
         return replace(numerics, is_settled=is_settled, is_overdue=is_overdue)
 
 

@@ -86,8 +86,38 @@ WATCH = _feature(
     needs="steps",
     observes="""
         torch.autograd._make_grads _SingleProcessDataLoaderIter._next_data _MultiProcessingDataLoaderIter._next_data
-        DistributedDataParallel._distributed_broadcast_coalesced Work.wait Future.wait
+        DistributedDataParallel._distributed_broadcast_coalesced Work.wait Future.wait optimizer-step
+        DistributedDataParallel._build_debug_param_to_name_mapping DistributedDataParallel._pre_forward
     """,
+)
+REPLICAS = _feature(
+    "replicas", "Warns if the ranks' replicas of the weights differ.", needs="watch"
+)
+RATES = _feature(
+    "rates",
+    "Warns if the ranks have different learning rates, or have resumed at different steps.",
+    needs="watch",
+)
+BATCHES = _feature(
+    "batches",
+    "Warns if ranks that divide the data get the same batches.",
+    needs="watch",
+    observes="FSDPState._root_pre_forward",
+)
+ORDER = _feature(
+    "order",
+    "Warns if a sampler that shuffles gives each epoch the same order.",
+    needs="watch",
+    observes="DistributedSampler.__iter__ DistributedSampler.set_epoch",
+)
+UPDATES = _feature(
+    "updates",
+    "Warns if a gradient scaler keeps skipping updates, or the gradients keep being NaN.",
+    needs="watch",
+    observes="*GradScaler.update torch.nn.utils.clip_grad._get_total_norm",
+)
+ROUNDING = _feature(
+    "rounding", "Warns if a spare rounds differently from the host that it replaces.", needs="watch"
 )
 EDITS = _feature(
     "edits",

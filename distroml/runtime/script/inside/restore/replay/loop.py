@@ -149,6 +149,8 @@ class Loop:
             return
         self.step = step
         self.member.stepped(step)
+        if self.boundary == self.member.last_recovery[1] != OPENING:
+            log.rank().compare_again()
         self._say_why_copied(snapshots)
         if is_first:
             log.rank().caught_up()

@@ -138,6 +138,7 @@ class Reports:
 
     def begins(self, completed: Callable[[], int], *, is_resumed: bool) -> None:
         log.rank().count_steps(completed)
+        log.rank().compare_again()
         log.rank().loop_resumes(completed())
 
     def stepped(self, step: int) -> None:

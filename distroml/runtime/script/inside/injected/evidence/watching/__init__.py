@@ -1,5 +1,7 @@
 """The evidence for two warnings: a loss or weights that are not finite, and a rank that keeps the others waiting.
 
+``replicas`` has the evidence for the warnings that the ranks do not train one model.
+
 Nothing here changes a result or waits for a GPU during training. ``watch`` connects the other modules to torch.
 
 In lockstep, all step times are equal, so a rank's own time is its step without its waits. Lower quartiles ignore

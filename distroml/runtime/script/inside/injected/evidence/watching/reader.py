@@ -22,7 +22,7 @@ class Reader:
 
     def __init__(self, torch: Any) -> None:
         self._torch = torch
-        self._queue: deque[tuple[list[Any], Callable[[list[float]], None]]] = deque()
+        self.queue: deque[tuple[list[Any], Callable[[list[float]], None]]] = deque()
         self._unsent: dict[Any, list[tuple[list[Any], int, Any]]] = {}
         """By the stream that computes them, the tensors and the places that await their values."""
         self._copies: deque[tuple[Any, Any, list[tuple[list[Any], int]]]] = deque()
@@ -31,14 +31,14 @@ class Reader:
     def read(self, scalars: list[Any], then: Callable[[list[float]], None]) -> None:
         """Call ``then`` with the values of ``scalars``, now or later. Those on a GPU must not change meanwhile."""
         values: list[Any] = [scalar.item() if scalar.is_cpu else None for scalar in scalars]
-        if not self._queue and None not in values:
+        if not self.queue and None not in values:
             then(values)
             return
         for place, scalar in enumerate(scalars):
             if values[place] is None:
                 stream = self._torch.accelerator.current_stream(scalar.device)
                 self._unsent.setdefault(stream, []).append((values, place, scalar))
-        self._queue.append((values, then))
+        self.queue.append((values, then))
 
     def poll(self) -> None:
         """Call the callbacks whose values have arrived, and begin the next copies if they are due."""
@@ -46,8 +46,8 @@ class Reader:
             _, copy, places = self._copies.popleft()
             for (values, place), value in zip(places, copy.tolist()):
                 values[place] = value
-        while self._queue and None not in self._queue[0][0]:
-            values, then = self._queue.popleft()
+        while self.queue and None not in self.queue[0][0]:
+            values, then = self.queue.popleft()
             then(values)
         if self._unsent:
             is_full = sum(map(len, self._unsent.values())) >= MAX_UNSENT
@@ -59,7 +59,7 @@ class Reader:
         self._send()
         deadline_s = time.monotonic() + LAST_WAIT_S
         self.poll()
-        while self._queue and time.monotonic() < deadline_s:
+        while self.queue and time.monotonic() < deadline_s:
             time.sleep(0.005)
             self.poll()
 

@@ -15,6 +15,7 @@ from ...hooks.table import WATCH
 from .numerics import Numerics
 from .pace import Pace
 from .reader import Reader
+from .replicas.hooks import Checks
 from .stopwatch import TimedMethod
 from .weights import Weights, plain
 
@@ -37,24 +38,36 @@ STARVING_SHARE = 0.2
 
 
 def install(
-    torch: Any, imports: Imports, line: Line, own_step: Callable[[], int | None]
+    torch: Any,
+    imports: Imports,
+    line: Line,
+    own_step: Callable[[], int | None],
+    is_training: Callable[[], bool] = lambda: True,
 ) -> Watch | None:
-    """Begin to watch, unless that is turned off, or this torch lacks something that is needed to do so unnoticed."""
+    """Begin to watch, unless that is turned off, or this torch lacks something that is needed to do so unnoticed.
+
+    ``Checks`` explains the last two arguments.
+    """
     if not WATCH.is_on:
         return None
     try:
         frames = torch._C._dynamo.eval_frame
         skip = frames._FrameExecStrategy(frames._FrameAction.SKIP, frames._FrameAction.SKIP)
-        watch = Watch(torch, line.tell, own_step)
+
+        def hide(*entries: Any) -> None:
+            """Keep Dynamo from compiling some functions, and all that they call, within a compiled function."""
+            for entry in entries:
+                frames.set_code_exec_strategy(entry.__code__, skip)
+
+        watch = Watch(torch, line.tell, own_step, is_training)
         watch.is_dry, watch.ring = line.is_dry, line.ring
         make_grads = _noting_losses(torch.autograd._make_grads, watch)
-        # Within a compiled function, Dynamo would compile these and all that they call.
-        for entry in (make_grads, Watch.stepped, Watch.saves, TimedMethod.__get__):
-            frames.set_code_exec_strategy(entry.__code__, skip)
+        hide(make_grads, Watch.stepped, Watch.saves, TimedMethod.__get__)
     except (AttributeError, TypeError):
         return None
     WATCH.replace(torch.autograd, "_make_grads", make_grads, OBSERVES)
     watch.time_waits(imports)
+    watch.checks.install(imports, hide)
     atexit.register(watch.ends)
     return watch
 
@@ -87,9 +100,14 @@ class Watch:
     """
 
     def __init__(
-        self, torch: Any, tell: Callable[..., None], own_step: Callable[[], int | None]
+        self,
+        torch: Any,
+        tell: Callable[..., None],
+        own_step: Callable[[], int | None],
+        is_training: Callable[[], bool],
     ) -> None:
         self._torch, self._tell, self._own_step = torch, tell, own_step
+        self.checks = Checks(torch, self, tell, own_step, is_training)
         self.is_dry: Callable[[], bool] = bool
         """Returns whether the script's steps are being discarded, so that their numbers mean nothing."""
         self.ring: Callable[[], object] = bool
@@ -110,10 +128,13 @@ class Watch:
         self._is_busy = self._has_loss = self._has_starved = False
         self._pid, self._trainer = 0, 0
         """The process that is watched, and its training thread during a step that is timed."""
-        self._step = self._looked_step = self._passes = 0
+        self.step = 0
+        """The number of completed steps."""
+        self._looked_step = self._passes = 0
         self._loop_counts = False
         """Whether the steps have the numbers of the script's loop, and not those of this process."""
-        self._gpu: Any = None
+        self.gpu: Any = None
+        """The device on which the script trains, unless that is the CPU."""
         self._is_capturing: Callable[[], bool] = bool
         self._step_done: Any = None
         """An event after the last step's kernels, if that step waited long for its data."""
@@ -130,7 +151,7 @@ class Watch:
             return _thread.get_ident() == self._trainer and not pace.backward.is_running()
 
         def trains_on_cpu(instance: object) -> bool:
-            return self._gpu is None and trains(instance)  # a wait for a GPU returns at once
+            return self.gpu is None and trains(instance)  # a wait for a GPU returns at once
 
         def timed(owner: Any, name: str, stopwatch: Stopwatch, *, is_native: bool = False) -> None:
             def is_exact(instance: object) -> bool:
@@ -174,7 +195,7 @@ class Watch:
             or (self._trainer and stopwatch.is_running())
         ):
             return gradients
-        self._safely(self._note_loss, roots)
+        self.act(self._note_loss, roots)
         if _thread.get_ident() == self._trainer and type(gradients) is tuple and stopwatch.start():
             return stopwatch.tuple_type(gradients)
         return gradients
@@ -183,22 +204,30 @@ class Watch:
         """Note an optimizer's step, which is part of the previous training step unless ``is_new``."""
         if is_new:
             completed = self._own_step()
-            self._step = 1 + (self._step if completed is None else completed)
+            self.step = 1 + (self.step if completed is None else completed)
             self._loop_counts |= completed is not None
         if time.monotonic() < self._idle_until_s and id(optimizer) in self._weights.optimizers:
-            self._numerics.stepped(self._step, applies=False)  # which matters only to a bad loss
+            self._numerics.stepped(self.step, applies=False)  # which matters only to a bad loss
         else:
-            self._safely(self._note_step, optimizer, is_new)
+            self.act(self._note_step, optimizer, is_new)
 
     def saves(self) -> None:
         """Look at the weights that the script saves, since they may be gone by the time it exits."""
-        self._safely(self._look_before_save)
+        self.act(self._look_before_save)
 
     def ends(self) -> None:
         if self._pid:
-            self._safely(self._finish)
+            self.act(self._finish)
 
-    def _safely(self, action: Callable[..., None], *arguments: Any) -> None:
+    def read(self, scalars: list[Any], then: Callable[[list[float]], None]) -> None:
+        """Call ``then`` with the values that some tensors have now, once they have arrived. Call it within ``act``."""
+        if self._reads:  # a loss that is not finite explains all else
+            self._reader.read(
+                [one if one.is_cpu else one.reshape(()).clone() for one in scalars], then
+            )
+
+    def act(self, action: Callable[..., object], *arguments: Any) -> None:
+        """Call a function that uses tensors, unless the script could notice that or the watch has ended."""
         if not self._is_on or self._is_busy or self.is_dry():
             return
         self._is_busy = True
@@ -211,7 +240,7 @@ class Watch:
                 if is_active():
                     return
             with self._without_overrides():
-                if self._gpu is None:
+                if self.gpu is None:
                     action(*arguments)
                 elif not self._is_capturing():
                     self._on_own_gpu(action, arguments)
@@ -223,23 +252,23 @@ class Watch:
     def _end(self) -> None:
         self._is_on, self._trainer = False, 0
 
-    def _on_own_gpu(self, action: Callable[..., None], arguments: Any) -> None:
+    def _on_own_gpu(self, action: Callable[..., object], arguments: Any) -> None:
         """Act with the script's GPU as the current device. Freeing an event would open a context on any other one."""
         accelerator = self._torch.accelerator
-        if accelerator.current_device_index() == self._gpu.index:
+        if accelerator.current_device_index() == self.gpu.index:
             action(*arguments)
         else:
-            with accelerator.device_index(self._gpu.index):
+            with accelerator.device_index(self.gpu.index):
                 action(*arguments)
 
     def _next_step(self) -> int:
         """Return the number of the step under way. Until an optimizer steps, each backward pass counts as one."""
         completed = self._own_step()
-        return 1 + ((self._step or self._passes) if completed is None else completed)
+        return 1 + ((self.step or self._passes) if completed is None else completed)
 
     def _uses(self, device: Any) -> None:
-        if self._gpu is None and device.type != "cpu":
-            self._gpu, module = device, getattr(self._torch, device.type, None)
+        if self.gpu is None and device.type != "cpu":
+            self.gpu, module = device, getattr(self._torch, device.type, None)
             is_capturing = getattr(module, "is_current_stream_capturing", bool)
             current = self._torch.accelerator.current_device_index
             # Asking about another device, as of a script that never chooses its own, would open a context there.
@@ -250,7 +279,7 @@ class Watch:
             is_usual = loss.is_cpu and loss.dtype is self._torch.float32 and loss.dim() == 0
             if is_usual and math.isfinite(value := loss.item()):
                 self._has_loss = True
-                self._numerics.loss(self._step + 1, value, may_overflow=False)
+                self._numerics.loss(self.step + 1, value, may_overflow=False)
                 return
         self._idle_until_s = 0.0
         loss = plain(self._torch, roots[0]) if len(roots) == 1 else None
@@ -289,7 +318,7 @@ class Watch:
         if not self._reads:
             self._report()
             return
-        step, groups = self._step, optimizer.param_groups
+        step, groups = self.step, optimizer.param_groups
         has_gradients = any(p.grad is not None for group in groups for p in group["params"])
         applies = has_gradients and not _is_under_scaler()
         self._reader.read([], lambda _: self._numerics.stepped(step, applies=applies))
@@ -299,12 +328,12 @@ class Watch:
         self._look_if_prompted(optimizer)
         self._report()
         self._idle_until_s = 0.0
-        if self._gpu is None and self._numerics.is_clear:
+        if self.gpu is None and self._numerics.is_clear:
             due_s = self._told_s + TELL_S, self._weights.due_s, self._pace.due_s
             self._idle_until_s = min(due_s)
 
     def _note_pace(self) -> None:
-        is_on_gpu = self._gpu is not None
+        is_on_gpu = self.gpu is not None
         summary = self._pace.stepped(is_on_gpu=is_on_gpu, has_starved=self._has_starved)
         self._trainer = _thread.get_ident() if self._pace.is_timing else 0
         if summary is not None:
@@ -312,22 +341,22 @@ class Watch:
             self._has_loss = False
         self._has_starved, self._step_done = False, None
         if is_on_gpu and self._pace.loading_share >= STARVING_SHARE:
-            self._step_done = self._torch.accelerator.current_stream(self._gpu).record_event()
+            self._step_done = self._torch.accelerator.current_stream(self.gpu).record_event()
 
     def _look_if_prompted(self, stepping: object = None) -> None:
-        is_new = self._looked_step < self._step
+        is_new = self._looked_step < self.step
         if is_new and self._numerics.wants_look and self._weights.grants_look():
             self._look(stepping)
 
     def _look_before_save(self) -> None:
-        if self._reads and self._looked_step < self._step and self._weights.grants_look():
+        if self._reads and self._looked_step < self.step and self._weights.grants_look():
             self._look()
             self._report()
 
     def _look(self, stepping: object = None) -> None:
         if self._numerics.has_lost_weights:
             return
-        step = self._looked_step = self._step
+        step = self._looked_step = self.step
         finite_step = step - (len(self._weights.optimizers) > 1)  # another may not have stepped yet
         self._weights.look(lambda bad: self._numerics.weights(step, finite_step, bad), stepping)
 
@@ -335,11 +364,13 @@ class Watch:
         # After an exception, the GPU may be stuck, and a late exit could put the blame on another rank.
         if hasattr(sys, "last_value"):
             self._reader.poll()
+            self.checks.looks.reader.poll()
         elif self._reads:
             # The script may have taken its GPU's memory away, and an illegal access would change the exit code.
-            if self._step and self._gpu is None:
+            if self.step and self.gpu is None:
                 self._look()
             self._reader.finish()
+            self.checks.finish()
         self._told_s = 0.0
         self._report()
 
@@ -351,7 +382,7 @@ class Watch:
         finding, is_settled = told
         if finding is not None and is_settled and finding[0] != "passing":
             self._reads = False
-        count = None if self._loop_counts else self._step
+        count = None if self._loop_counts else self.step
         self._tell("Checked", count, self._numerics.clear_step, finding, is_settled)
         if is_news:
             self.ring()

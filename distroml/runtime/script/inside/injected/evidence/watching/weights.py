@@ -27,15 +27,20 @@ MAX_NAME_CHARACTERS = 100
 
 
 def plain(torch: Any, tensor: Any) -> Any:
+    """Return the ``local_part`` of a tensor that has some floating-point numbers, or None."""
+    part = local_part(torch, tensor)
+    kinds = torch.float32, torch.bfloat16, torch.float16, torch.float64
+    return part if part is not None and part.dtype in kinds and part.numel() else None
+
+
+def local_part(torch: Any, tensor: Any) -> Any:
     """Return this rank's part of a tensor, detached, or None if reading it might fail or have an effect."""
     if type(tensor) is getattr(sys.modules.get("torch.distributed.tensor"), "DTensor", None):
         tensor = tensor._local_tensor
     kind = type(tensor)
     if kind not in (torch.Tensor, torch.nn.Parameter) and kind.__name__ != "FlatParameter":
         return None
-    if tensor.dtype not in (torch.float32, torch.bfloat16, torch.float16, torch.float64):
-        return None
-    if tensor.layout is not torch.strided or tensor.is_nested or not tensor.numel():
+    if tensor.layout is not torch.strided or tensor.is_nested:
         return None
     if not tensor.is_cpu:
         accelerator = torch.accelerator.current_accelerator()
@@ -120,19 +125,22 @@ class Weights:
             return ""
         if len(bad) == len(maxima) > 1:
             return f"all {len(bad)} trained parameters"
-        name = self._name_of(bad[0])[-MAX_NAME_CHARACTERS:]
+        name = names_of({bad[0]}).get(bad[0], "")
         first = f", {'first' if len(bad) > 1 else 'namely'} {name}" if name else ""
         return f"{len(bad)} of {len(maxima)} trained parameters{first}"
 
-    def _name_of(self, key: int) -> str:
-        """Return the name of the parameter with this id in the outermost module that has it, or ""."""
-        module_type, names = self._torch.nn.Module, [""]
-        for module in _instances_of(module_type):
-            # It may be under construction, and have a ``__getattr__`` that is not ready for that.
-            with contextlib.suppress(AttributeError, KeyError, RecursionError):
-                named = module_type.named_parameters(module)
-                names += [name for name, parameter in named if id(parameter) == key]
-        return max(names, key=len)
+
+def names_of(keys: set[int], modules: list[Any] | None = None) -> dict[int, str]:
+    """Return the names of the parameters with some ids, each in the outermost of ``modules``, or else of all modules."""
+    module_type = sys.modules["torch"].nn.Module
+    names: dict[int, str] = {}
+    for module in modules or _instances_of(module_type):
+        # It may be under construction, and have a ``__getattr__`` that is not ready for that.
+        with contextlib.suppress(AttributeError, KeyError, RecursionError):
+            for name, parameter in module_type.named_parameters(module):
+                if (key := id(parameter)) in keys:
+                    names[key] = max(names.get(key, ""), name, key=len)
+    return {key: name[-MAX_NAME_CHARACTERS:] for key, name in names.items()}
 
 
 def _instances_of(kind: type) -> list[Any]:

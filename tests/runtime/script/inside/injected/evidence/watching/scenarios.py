@@ -284,6 +284,7 @@ def compiled():
         loss.backward()
         total = loss.detach() * 2
         dist.all_reduce(total, async_op=True).wait()
+        nn.utils.clip_grad_norm_(model[0].parameters(), 1.0)
         optimizer.step()
         optimizer.zero_grad()
         return total.sin() + 1
@@ -295,6 +296,29 @@ def compiled():
         for _ in range(3):
             step(torch.randn(8, 4))
     return graphs, model[0].weight.tolist(), {"warnings": len(caught)}
+
+
+def compiled_ddp():
+    """Return the graphs and the weights of a compiled DDP model with a scaler, and the files in an error of the scaler."""
+    graphs = []
+
+    def backend(graph, inputs):
+        graphs.append([str(node.target) for node in graph.graph.nodes])
+        return graph
+
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    wrapper = nn.parallel.DistributedDataParallel(nn.Linear(4, 2))
+    model, scaler = torch.compile(wrapper, backend=backend), torch.amp.GradScaler("cpu")
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    for _ in range(3):
+        scaler.scale(model(torch.randn(8, 4)).sum()).backward()
+        scaler.step(optimizer)
+        scaler.update()
+    try:
+        scaler.update()
+    except AssertionError as error:
+        files = [frame.filename for frame in traceback.extract_tb(error.__traceback__)]
+    return graphs, wrapper.module.weight.tolist(), files
 
 
 def stop_the_clock():
@@ -319,7 +343,7 @@ def calls_in_a_rest():
             calls.append(frame.f_code.co_name)
 
     def in_one_step(step, loss, model):
-        sys.setprofile(count if step == BAD else None)
+        sys.setprofile(count if step == STEPS - 1 else None)
         return loss
 
     train(in_one_step)

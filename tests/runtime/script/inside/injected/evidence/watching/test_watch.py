@@ -27,7 +27,7 @@ HEALTHY = (
     *("skipped_by_a_fused_optimizer", "overflow_of_a_half_loss", "infinite_bound"),
 )
 UNNOTICED = (
-    *("frames", "compiled", "traced", "overridden"),
+    *("frames", "compiled", "compiled_ddp", "traced", "overridden"),
     *("swapped", "patched", "forked", "unmapped", "broken"),
 )
 
@@ -78,7 +78,10 @@ def test_each_of_its_hooks_is_in_the_table(runs):
 
 
 def test_a_finite_step_at_which_nothing_is_due_takes_few_calls(runs):
-    assert 0 < len(runs["calls_in_a_rest"]["result"]) <= 8
+    calls = runs["calls_in_a_rest"]["result"]
+    before_update = [name for name in calls if name.endswith("_update")]
+    assert 0 < len(calls) - len(before_update) <= 8
+    assert len(before_update) == 3
 
 
 def test_no_exception_of_a_signal_handler_is_swallowed(runs):
