@@ -140,6 +140,9 @@ class Cluster:
     def signalled(self, number: signal.Signals) -> None:
         """Tell the other hosts of a signal, before this host's ranks get it."""
 
+    def fail(self, reason: str) -> None:
+        """Tell the other hosts that the run ends, before this host's ranks do."""
+
     def awaits_spares(self, client: Client) -> bool:
         """Return whether this host's ranks should train on after SIGTERM, because spares are not yet warm for them."""
         return False

@@ -65,6 +65,8 @@ Beyond torchrun:
   --on-restart=WORDS      arguments to add at a restart; * matches the newest save
   --set-aside             rename a save that a failure left incomplete
   --hang-limit TIME       restart after this long without a step or output, such as 10m
+  --fail-on-warning       end the run if its ranks train different models or the same
+                          batches, or if its values stop being finite
   --no-standby            keep no standby processes
   --list-hooks            print the hooks that DistroML has put into the first local rank
   --hooks-off FEATURES    turn off those of the listed features, as in watch,undo, or all

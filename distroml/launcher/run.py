@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from distroml.cli.report.summary import cause_code, is_failure
+from distroml.cli.report.summary import cause_code, is_failure, is_finding
 from distroml.client.blocking import Client
 from distroml.common.host.process_tree import state_of
 from distroml.common.wakeups import until_calm_round_s
@@ -94,7 +94,10 @@ class Run:
         job, number, outcome = None, signal.SIGTERM, "was interrupted"
         try:
             job = self._watch(self._submit())
-            if job["status"] == "COMPLETED":
+            if job is None:
+                outcome = "was ended by --fail-on-warning"
+                self._cluster.fail(f"the run {outcome}")
+            elif job["status"] == "COMPLETED":
                 note_success(self._host.directory)
         except Signalled as received:
             number, outcome = received.number, f"was ended by {received.number.name}"
@@ -122,6 +125,9 @@ class Run:
         exit_code = 0 if job and job["status"] == "COMPLETED" else FAILED_EXIT
         if job and exit_code:
             self._write_error_file(job)
+        elif job and self._has_fatal_warning():
+            say("the run fails because of --fail-on-warning, although its script has finished")
+            exit_code = FAILED_EXIT
         self._cluster.leave(self._client, job, exit_code)
         return exit_code
 
@@ -158,13 +164,16 @@ class Run:
         tell([text], is_repetition=self._cluster.has_other_narrator(self._client))
         return job_id
 
-    def _watch(self, job_id: str) -> JobView:
+    def _watch(self, job_id: str) -> JobView | None:
+        """Return the job once it has finished, or None if a warning is to end it."""
         line, urgent_until_s = self._line, 0.0
         is_given = "monitor_interval" in line.given
         usual_s = max(line.monitor_interval, URGENT_POLL_S) if is_given else POLL_S
         poll = partial(self._teller.poll, self._client, job_id)
         while (job := poll()) is None or job["finished_at"] is None:
             self._recorder.note(job)
+            if self._has_fatal_warning():
+                return None
             self._node.check()
             self._cluster.check(self._client, job)
             if self._state is not None and job is not None:
@@ -180,6 +189,10 @@ class Run:
             if self._ranks.await_news(pause_s, pause_s if is_given else calm_s):
                 urgent_until_s = time.monotonic() + URGENT_S
         return job
+
+    def _has_fatal_warning(self) -> bool:
+        is_asked = self._line.extra.get("fail_on_warning", False)
+        return is_asked and any(map(is_finding, self._teller.incidents))
 
     def _await_spares(self) -> None:
         """Let this host's ranks train on while spares rehearse as them. Another signal ends the wait."""

@@ -163,6 +163,9 @@ class Member(Cluster):
         with self._calls.knowledge() as state:
             state.update(is_leaving=True)
 
+    def fail(self, reason: str) -> None:
+        self._calls.end(End(FAILED_EXIT, reason))
+
     def awaits_spares(self, client: Client) -> bool:
         """Ask the local node about the spares. If another host leaves too, the whole run may be ending."""
         generation = self._job["current_generation"] if self._job else None

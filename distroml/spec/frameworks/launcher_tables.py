@@ -87,6 +87,11 @@ _DISTROML_RUN: Final = _TORCHRUN | _options(
         Effect.REFUSED,
         "leave it out, since the cluster stores the state with the job when that is stopped or moved",
     ),
+    (
+        "--fail-on-warning",
+        Effect.REFUSED,
+        "leave it out, and have a webhook report the job's anomalies",
+    ),
     ("--set-aside", Effect.NEEDLESS, "half-written saves are always set aside"),
     ("--insecure --key-file= --dashboard-port=", Effect.NEEDLESS, "the cluster runs already"),
 )

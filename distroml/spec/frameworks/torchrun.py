@@ -246,6 +246,7 @@ OWN_OPTIONS: Final = (
     Option("on-restart", str),
     Option("set-aside"),
     Option("hang-limit", str),
+    Option("fail-on-warning"),
     Option("no-standby"),
     Option("list-hooks"),
     Option("hooks-off", str),

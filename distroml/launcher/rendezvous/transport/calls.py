@@ -82,10 +82,14 @@ class StatusExchange:
             return state.status
 
     def interrupt(self) -> None:
-        """End the run because of Ctrl-C, and wait briefly for the others, so that none restarts its ranks."""
+        """End the run because of Ctrl-C."""
+        reason = f"the run was interrupted by SIGINT on {self.status.peer.host}"
+        self.end(End(FAILED_EXIT, reason, is_interrupt=True))
+
+    def end(self, end: End) -> None:
+        """End the run, and wait briefly for the others to hear of it, so that none restarts its ranks."""
         with self.knowledge() as state:
-            reason = f"the run was interrupted by SIGINT on {state.status.peer.host}"
-            state.end(End(FAILED_EXIT, reason, is_interrupt=True))
+            state.end(end)
         deadline_s = time.monotonic() + INTERRUPT_S
         while (now_s := time.monotonic()) < deadline_s:
             with self.knowledge() as state:
