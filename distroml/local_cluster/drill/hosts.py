@@ -18,6 +18,8 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from distroml.cli import scratch
 from distroml.cli.durations import parse_duration
+from distroml.cli.report.summary import is_finding
+from distroml.cli.report.verdicts import verdict_of
 from distroml.client import AsyncClient
 from distroml.client.calls.jobs import TERMINAL_NAMES
 from distroml.client.code.package import Package
@@ -54,6 +56,8 @@ class Status:
     job: types.JobView | None = None
     failures: tuple[str, ...] = ()
     """The reason of each failure so far."""
+    warnings: tuple[str, ...] = ()
+    """The summary of each sign that the ranks do not train as the script means them to."""
     has_ended: bool = False
     error: str = ""
     """Why it has ended without success."""
@@ -122,6 +126,7 @@ async def _status(client: AsyncClient, job_id: str) -> Status:
         failures=tuple(
             incident["reason"] for incident in incidents if incident.get("ends_generation", True)
         ),
+        warnings=tuple(verdict_of(one)["summary"] for one in incidents if is_finding(one)),
         has_ended=has_ended,
         error=job["reason"] if has_ended and job["status"] != "COMPLETED" else "",
     )

@@ -85,6 +85,7 @@ class Run(Struct, kw_only=True):
     killed_at_ns: int | None = None
     restart_reason: str = ""
     """Why a recovery from the kill was given up for another one."""
+    warnings: tuple[str, ...] = ()
 
     def told(self, kind: str) -> str:
         """Return the text of the last record of a kind, if there is one."""

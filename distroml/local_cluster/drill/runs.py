@@ -38,6 +38,8 @@ Neither is guaranteed to happen.
 """
 STANDBY_START_S, STANDBY_S = 8.0, 120.0
 """Maximum wait before the kill for standby processes to start, and to become ready or warm."""
+REPORTS_S, COMPARISON_S = 4.0, 0.7
+"""Maximum wait for the job to learn of the undisturbed run's last steps, and the time that it then has for its warnings."""
 EXTRA_SHARE: Final = 0.1
 """The share of the time limit that the undisturbed run may spend on steps that the user has not asked for."""
 
@@ -112,6 +114,8 @@ class Runner:
         submission = replace(self.submission, document=document | {"env": variables})
         async with self.host.run(submission, log) as job:
             await watch.follow(job, self.request.time_limit_s, self.host.patience_s)
+            if wants_more and not watch.run.problem:
+                await watch.await_warnings(job)
         watch.run.log = log.read_text(errors="replace").splitlines()[-MAX_LOG_LINES:]
         return watch.run
 
@@ -147,6 +151,7 @@ class _Watch:
                     run.protection = convert(announced, Protection)
                 self._kill_if_due(job, status.job, patience_s)
             run.restart_reason = next(iter(status.failures[1:]), run.restart_reason)
+            run.warnings = status.warnings or run.warnings
             run.problem = self._failure(status)
             if not run.problem:
                 run.finals = _finals(run.records, None if status.has_ended else self.steps)
@@ -168,6 +173,15 @@ class _Watch:
                     "--time-limit."
                 )
                 return
+            await asyncio.sleep(POLL_S)
+
+    async def await_warnings(self, job: Job) -> None:
+        """Give the job the time to compare the ranks' last steps, which may have outpaced its reports."""
+        ends_s = time.monotonic() + REPORTS_S
+        while (now_s := time.monotonic()) < ends_s and (status := await job.status()).job:
+            self.run.warnings = status.warnings or self.run.warnings
+            if status.job["step"] >= self.run.steps - 1:
+                ends_s = min(ends_s, now_s + COMPARISON_S)
             await asyncio.sleep(POLL_S)
 
     def _read(self) -> None:

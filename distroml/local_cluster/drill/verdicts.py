@@ -365,8 +365,8 @@ def _recovery(run: Run) -> Recovery | None:
 
 
 def _notes(calm: Run, protection: Protection | None, recovery: Recovery | None) -> list[str]:
-    notes = []
-    if len(set(calm.digests)) > 1:
+    notes = [f"Even without failures, {warning}." for warning in calm.warnings]
+    if len(set(calm.digests)) > 1 and not notes:
         notes.append(
             "Even without failures, the ranks have different weights. Unless the model is sharded, they do not train together."
         )
