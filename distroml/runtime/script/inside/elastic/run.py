@@ -361,6 +361,7 @@ class Run:
             state, total, address, saver, self._is_pinned, self._options, copies
         )
         this_rank().count_steps(lambda: member.step + member.in_step)
+        this_rank().stop_comparing()
         with (
             register_optimizer_step_pre_hook(self._registry.check_optimizer),
             register_optimizer_step_pre_hook(member.before_update),

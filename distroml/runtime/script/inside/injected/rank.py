@@ -452,6 +452,10 @@ class Rank:
         if self._watch is not None:
             self._watch.checks.begin()
 
+    def stop_comparing(self) -> None:
+        if self._watch is not None:
+            self._watch.checks.stop()
+
     def show_pending(self, pending: Callable[[], tuple[int, bool] | None]) -> None:
         """Have stack dumps include the exchanges of a recovery in place, which torch does not record."""
         collectives.pending_in_place = pending

@@ -62,6 +62,11 @@ class Checks:
         self._forget()
         self.looks.begin()
 
+    def stop(self) -> None:
+        """Make no more checks, since something else divides the script's data and combines its updates."""
+        self._orders, self._wants_rounding = None, False
+        self.looks.stop()
+
     def finish(self) -> None:
         self.looks.reader.finish()
 
@@ -188,11 +193,12 @@ class Checks:
 
     def _sample_rounding(self, optimizer: Any) -> None:
         self._wants_rounding, torch = False, self._torch
-        parameters = (one for group in optimizer.param_groups for one in group["params"][:1])
-        weight = plain(torch, next(parameters, None))
-        if weight is None:
+        parts = (plain(torch, one) for group in optimizer.param_groups for one in group["params"])
+        if not (weights := [part for part in parts if part is not None]):
             return
-        device = self._watch.gpu or weight.device
+        device = self._watch.gpu or weights[0].device
+        if rounding.may_start_threads(torch, device, weights):
+            return
         platform = rounding.platform(torch, device)[:MAX_PLATFORM_CHARACTERS]
         try:
             samples = rounding.samples(torch, device)

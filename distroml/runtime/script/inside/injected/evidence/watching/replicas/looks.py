@@ -48,6 +48,15 @@ class _Track:
         self.first_step = self.due_step = step
 
 
+class _Passes:
+    """The forward passes that have gone through one wrapper in a step."""
+
+    def __init__(self) -> None:
+        self.sums = False
+        self.users: set[int] = set()
+        """The numbers of the optimizers that have used their gradients."""
+
+
 class Looks:
     """The looks of one process. ``act`` runs a function unless that could be noticed, as during a graph's capture.
 
@@ -73,8 +82,7 @@ class Looks:
         self._tracks: weakref.WeakKeyDictionary[Any, _Track] = weakref.WeakKeyDictionary()
         self._count = 0
         self._keys: set[int] = set()
-        self._passes: weakref.WeakKeyDictionary[Any, bool] = weakref.WeakKeyDictionary()
-        """The wrappers through which a forward pass has gone since their last look, and whether one of those sums."""
+        self._passes: weakref.WeakKeyDictionary[Any, _Passes] = weakref.WeakKeyDictionary()
         self._inputs: dict[Ranks, list[tuple[list[object], list[Any]]] | None] = {}
         self._line_of_pass = ""
 
@@ -87,7 +95,10 @@ class Looks:
     def lose_count(self) -> None:
         """Stop until the next ``begin``, unless no step was made. The ranks may no longer number their steps alike."""
         if self._count:
-            self._is_on = self.wants_passes = False
+            self.stop()
+
+    def stop(self) -> None:
+        self._is_on = self.wants_passes = False
 
     def before_update(self, optimizer: Any) -> None:
         if not self._is_on:
@@ -108,8 +119,9 @@ class Looks:
 
     def note_pass_of_ddp(self, wrapper: Any, arguments: object) -> None:
         if self._torch.is_grad_enabled():
-            sums = wrapper.require_backward_grad_sync or self._passes.get(wrapper, False)
-            self._passes[wrapper] = sums
+            if (passes := self._passes.get(wrapper)) is None or passes.users:
+                passes = self._passes[wrapper] = _Passes()
+            passes.sums |= bool(wrapper.require_backward_grad_sync)
             self._note_inputs(self.wrappers.ranks_of(wrapper), [wrapper.process_group], arguments)
 
     def note_pass_of_fsdp(self, state: Any, arguments: object) -> None:
@@ -147,7 +159,7 @@ class Looks:
         for group in groups.groups_of(optimizer, track.number, self.wrappers):
             key = combined([group.ranks, group.are_replicas, group.labels])
             if self._admits(key, lambda: self._describe(key, group, optimizer)):  # noqa: B023
-                self._look_at(key, group, optimizer, track.step)
+                self._look_at(key, group, optimizer, track)
         if has_inputs:
             self._look_at_inputs(track.step)
 
@@ -181,15 +193,14 @@ class Looks:
 
         self.reader.read([*scalars, *([count.reshape(()).long()] if is_tensor else [])], tell)
 
-    def _look_at(self, key: int, group: Group, optimizer: Any, step: int) -> None:
+    def _look_at(self, key: int, group: Group, optimizer: Any, track: _Track) -> None:
         rates = [options.get("lr") for options in optimizer.param_groups]
         rates = [rate.item() if self._is_on_host(rate) else rate for rate in rates]
         are_known = RATES.is_on and all(
             type(rate) in (int, float) and math.isfinite(rate) for rate in rates
         )
         rate = [float(rates[0]), combined(map(float, rates))] if are_known else None
-        passes = [self._passes.pop(wrapper, None) for wrapper in group.wrappers]
-        route = "bypass" if None in passes else "no_sync" if False in passes else "wrapper"
+        step, route = track.step, self._route(group, track)
         weights = (
             [*map(self._plain, group.parameters)] if group.are_replicas and REPLICAS.is_on else []
         )
@@ -207,6 +218,16 @@ class Looks:
 
         is_read = [None if tensor is None else True for tensor in (*weights, *gradients)]
         self.reader.read([sum_of_bits(self._torch, tensor) for tensor in tensors], tell)
+
+    def _route(self, group: Group, track: _Track) -> str:
+        """Return the ``Route`` of the forward passes since an optimizer's last look."""
+        route = "wrapper"
+        for passes in map(self._passes.get, group.wrappers):
+            if passes is None or track.number in passes.users:
+                return "bypass"
+            passes.users.add(track.number)
+            route = route if passes.sums else "no_sync"
+        return route
 
     def _look_at_inputs(self, step: int) -> None:
         inputs, self._inputs = self._inputs, {}

@@ -23,6 +23,12 @@ def samples(torch: Any, device: Any) -> list[Any]:
         return [sum_of_bits(torch, result) for result in results]
 
 
+def may_start_threads(torch: Any, device: Any, weights: list[Any]) -> bool:
+    """Return whether the sample might be the first to start OpenMP's threads, after which a fork that computes would hang."""
+    is_threaded = device.type == "cpu" and torch.get_num_threads() > 1
+    return is_threaded and all(weight.numel() < WIDTH * WIDTH for weight in weights)
+
+
 def platform(torch: Any, device: Any) -> str:
     """Describe what most often makes two hosts round differently."""
     if device.type == "cpu":
