@@ -18,6 +18,7 @@ from distroml.errors import CheckpointAway, CorruptCheckpoint, StoreError
 from distroml.model import FailureKind, PlatformUse, levels
 from distroml.model.jobs.evidence.causes import CauseCode
 from distroml.model.jobs.evidence.ends import EndEvidence
+from distroml.model.jobs.evidence.replicas import Comparisons
 from distroml.model.jobs.evidence.sentences import code_in
 from distroml.model.jobs.health import Anomaly
 from distroml.model.layout.obstacles import Obstacle
@@ -316,6 +317,17 @@ class WorkerFact(Struct, frozen=True, gc=False, kw_only=True):
             shards=self.shards,
             abandoned=self.abandoned,
         )
+
+
+def comparisons_of(ranks: Iterable[WorkerFact]) -> tuple[dict[int, Comparisons], int]:
+    """Return the comparisons of a script's ranks, and the difference from their steps to those of the job."""
+    scripts = {fact.rank: fact.script for fact in ranks if fact.script}
+    offset = max(
+        (script.numerics.offset for script in scripts.values() if script.numerics), default=0
+    )
+    return {
+        rank: script.comparisons for rank, script in scripts.items() if script.comparisons
+    }, offset
 
 
 def first_not_finite(ranks: Iterable[WorkerFact | WorkerOutcome]) -> int | None:

@@ -22,13 +22,13 @@ from distroml.http.views.pins import PinView, pin_views
 from distroml.http.views.positions import Facts
 from distroml.model import ASSIGNED, WAITING, WITHOUT_SLOTS, Generation, Job, JobStatus, levels
 from distroml.model.jobs.evidence.replicas import Checked
+from distroml.model.jobs.evidence.series import checked_of
 from distroml.model.jobs.incidents import FailureKind
 from distroml.model.jobs.job import refuses_nondeterminism
 from distroml.model.jobs.saved import UnstoredKind
 from distroml.model.layout.protection import Protection, protection_of
 from distroml.model.layout.script_facts import SpareFact
-from distroml.model.layout.series import checked_of
-from distroml.model.reports import Standby, StepTiming, WorkerFact, first_not_finite
+from distroml.model.reports import Standby, StepTiming, WorkerFact, comparisons_of, first_not_finite
 from distroml.runtime.history.newest import Newest
 from distroml.spec import JobSpec, tracking
 from distroml.spec.health import given_skips
@@ -513,7 +513,7 @@ def progress_of(job: Job, facts: Facts, newest: Newest, now: float, level: int) 
         "not_finite_step": job.not_finite_step
         or (None if job.terminal else first_not_finite(job_facts)),
         "protection": protection_of(job, job_facts),
-        "checked": job.result.checked if job.result else checked_of(job_facts),
+        "checked": job.result.checked if job.result else checked_of(*comparisons_of(job_facts)),
     }
 
 

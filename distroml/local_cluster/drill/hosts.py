@@ -126,7 +126,9 @@ async def _status(client: AsyncClient, job_id: str) -> Status:
         failures=tuple(
             incident["reason"] for incident in incidents if incident.get("ends_generation", True)
         ),
-        warnings=tuple(verdict_of(one)["summary"] for one in incidents if is_finding(one)),
+        warnings=tuple(
+            verdict_of(incident)["summary"] for incident in incidents if is_finding(incident)
+        ),
         has_ended=has_ended,
         error=job["reason"] if has_ended and job["status"] != "COMPLETED" else "",
     )

@@ -9,7 +9,7 @@ from msgspec import Meta, Struct
 
 from distroml.model.jobs.evidence.warnings import Step
 
-Checksum = Annotated[int, Meta(ge=0, lt=2**32)]
+Checksum = Annotated[int, Meta(ge=0, le=2**32 - 1)]
 Line = Annotated[str, Meta(max_length=80)]
 """A place in the script, such as ``train.py:12``; empty if it is not known."""
 Count = Annotated[int, Meta(ge=0, le=2**31)]
@@ -130,7 +130,7 @@ class Apart(Struct, frozen=True, gc=False, kw_only=True):
     ranks: tuple[int, ...]
     """All ranks that were compared."""
     odd: tuple[int, ...] = ()
-    """Those that differ from a majority, if there is one."""
+    """The ranks that differ from a majority, if there is one."""
     step: Step
     """The first step before whose update they were seen to differ."""
     equal_step: Step | None = None

@@ -10,7 +10,8 @@ from msgspec.structs import replace
 from distroml.model import FailureKind
 from distroml.model.jobs.evidence.clues import MAX_NAMED_RANKS
 from distroml.model.jobs.evidence.replicas import Comparisons, ScriptFinding, Spare, Why
-from distroml.model.layout.series import comparisons_of, offset_of, teams_of
+from distroml.model.jobs.evidence.series import teams_of
+from distroml.model.reports import comparisons_of
 from distroml.runtime.coordinator.decisions import RunView
 from distroml.runtime.coordinator.health.replicas import apart, same_batches
 from distroml.runtime.coordinator.monitoring.facts import Facts, sighting_of
@@ -34,14 +35,14 @@ def findings(run: RunView, facts: Facts, *, is_over: bool) -> Iterator[Found]:
     Args:
         is_over: whether no further reports can be expected.
     """
-    if not (reports := comparisons_of(run.ranks.values())):
+    reports, offset = comparisons_of(run.ranks.values())
+    if not reports:
         return
     health = run.job.health
     known = {
         kind for generation, _, kind, _ in health.recorded if generation == run.generation.number
     }
     known |= {kind for kind, count in health.counts.items() if count >= MAX_WARNINGS}
-    offset = offset_of(run.ranks.values())
     for found in (*_of_teams(reports, offset, known, is_over=is_over), *_of_ranks(reports, offset)):
         if found.kind not in known:
             known.add(found.kind)
@@ -104,7 +105,11 @@ def _spare(run: RunView, facts: Facts, reports: Mapping[int, Comparisons]) -> Sp
     if not (former := sighting_of(run.job, facts).roundings):
         return None
     clues = (incident.cause.clues for incident in run.job.health.incidents)
-    warned = {one.finding.spare.node for one in clues if one and one.finding and one.finding.spare}
+    warned = {
+        known.finding.spare.node
+        for known in clues
+        if known and known.finding and known.finding.spare
+    }
     spares = []
     for member in run.generation.members:
         own = reports[member.rank].rounding if member.rank in reports else None

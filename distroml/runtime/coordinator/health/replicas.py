@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from distroml.model.jobs.evidence.clues import MAX_NAMED_RANKS
 from distroml.model.jobs.evidence.replicas import FIRST_STEPS, Apart, Look, Route, SameBatches, Why
-from distroml.model.layout.series import Row, Team, rows_of, step_of
+from distroml.model.jobs.evidence.series import Row, Team, rows_of, step_of
 
 LASTING_STEPS: Final = 2
 """The looks in a row at which something must differ, if it is not known to be meant to."""

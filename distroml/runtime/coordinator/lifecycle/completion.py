@@ -10,10 +10,10 @@ from collections.abc import Mapping
 from distroml.common.text.shortening import shortened
 from distroml.model import Cause, CheckpointStatus, FailureKind, Job, JobStatus, Result
 from distroml.model.commands import FinishRun
+from distroml.model.jobs.evidence.series import checked_of
 from distroml.model.layout.kept_state import state_for
-from distroml.model.layout.series import checked_of
 from distroml.model.levels import Feature
-from distroml.model.reports import WorkerOutcome, first_not_finite
+from distroml.model.reports import WorkerOutcome, comparisons_of, first_not_finite
 from distroml.runtime.coordinator.checkpoints.progress import Progress
 from distroml.runtime.coordinator.checkpoints.store_waits import is_retried
 from distroml.runtime.coordinator.decisions import Decision, RunView, Turn
@@ -109,7 +109,9 @@ def conclude(
         platforms=first.platforms,
         not_finite_step=first_not_finite(outcomes.values()),
         skipped_steps=first.skipped_steps,
-        checked=checked_of(run.ranks.values()) if turn.level >= Feature.FINDINGS else None,
+        checked=checked_of(*comparisons_of(run.ranks.values()))
+        if turn.level >= Feature.FINDINGS
+        else None,
     )
     was_stopped = any(outcome.stopped and not outcome.ended_early for outcome in outcomes.values())
     if was_stopped or (problem and run.job.stop_requested):

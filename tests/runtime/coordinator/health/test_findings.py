@@ -18,9 +18,10 @@ from distroml.model.jobs.evidence.replicas import (
     Skips,
     Why,
 )
+from distroml.model.jobs.evidence.series import checked_of
 from distroml.model.jobs.evidence.warnings import Numerics
 from distroml.model.layout.script_facts import ScriptFact
-from distroml.model.layout.series import checked_of
+from distroml.model.reports import comparisons_of
 from distroml.runtime.coordinator.decisions import at_work
 from distroml.runtime.coordinator.health.replicas import apart, same_batches
 from tests.runtime.coordinator.health.test_warnings import reports, training, verdicts
@@ -176,7 +177,7 @@ def test_the_report_claims_only_what_all_ranks_have_shown():
 
     def checked(*teams):
         report(scene, *teams)
-        return checked_of(at_work(scene.job(), scene.facts).ranks.values())
+        return checked_of(*comparisons_of(at_work(scene.job(), scene.facts).ranks.values()))
 
     different = batches(lambda rank, step: rank)
     assert checked(team(last=64), different) == Checked(

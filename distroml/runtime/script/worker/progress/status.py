@@ -13,7 +13,7 @@ from distroml.runtime.control.host_clock import host_time
 from distroml.runtime.control.messages import MetricRecord, Progress
 from distroml.runtime.control.worker_side.link import ControlLink, Position
 from distroml.runtime.script.worker.progress.observer import Observer
-from distroml.runtime.script.worker.progress.warnings import not_finite_step
+from distroml.runtime.script.worker.progress.warnings.evidence import not_finite_step
 
 
 class Status:

@@ -24,7 +24,7 @@ from distroml.runtime.script.worker.progress import pipe
 from distroml.runtime.script.worker.progress.metrics import Reading
 from distroml.runtime.script.worker.progress.metrics.pending import PendingValues
 from distroml.runtime.script.worker.progress.saves import SaveTimes
-from distroml.runtime.script.worker.progress.warnings import WarningEvidence
+from distroml.runtime.script.worker.progress.warnings.evidence import WarningEvidence
 
 MAX_NAMES = 1024
 MAX_SAVES = 32

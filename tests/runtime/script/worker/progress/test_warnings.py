@@ -6,7 +6,7 @@ from distroml.model.jobs.evidence.warnings import Course, NotFinite, Pace
 from distroml.runtime.script.worker.progress.metrics import Reading
 from distroml.runtime.script.worker.progress.pipe import Checked, Paced, Stepped
 from distroml.runtime.script.worker.progress.tracker import ScriptProgress, Source
-from distroml.runtime.script.worker.progress.warnings import not_finite_step
+from distroml.runtime.script.worker.progress.warnings.evidence import not_finite_step
 
 
 def test_a_resumed_scripts_finding_is_in_the_jobs_steps_and_counts_once_it_has_ended():

@@ -77,6 +77,12 @@ def test_turning_a_feature_off_turns_off_those_that_need_it():
     assert switches.turned_off("") == []
     assert switches.turned_off("Memory, watch") == [
         "watch",
+        "replicas",
+        "rates",
+        "batches",
+        "order",
+        "updates",
+        "rounding",
         "memory",
         "marks",
         "undo",

@@ -223,7 +223,8 @@ class Watch:
         """Call ``then`` with the values that some tensors have now, once they have arrived. Call it within ``act``."""
         if self._reads:  # a loss that is not finite explains all else
             self._reader.read(
-                [one if one.is_cpu else one.reshape(()).clone() for one in scalars], then
+                [scalar if scalar.is_cpu else scalar.reshape(()).clone() for scalar in scalars],
+                then,
             )
 
     def act(self, action: Callable[..., object], *arguments: Any) -> None:

@@ -64,7 +64,11 @@ class Buckets:
     def views(self) -> dict[Tensor, Tensor]:
         """Return the views in which the gradients of the loaded state belong, by parameter."""
         outside = {self._parameters[index] for index in self._outside}
-        return {one: view for one, view in views_of(self._wrapper).items() if one not in outside}
+        return {
+            parameter: view
+            for parameter, view in views_of(self._wrapper).items()
+            if parameter not in outside
+        }
 
     def place_gradients(self) -> None:
         """Move each restored gradient into its bucket or out of it, to where it was when it was saved."""
@@ -92,10 +96,16 @@ class Buckets:
         )
         if self._order and not has_regrouped:
             return []  # the next forward pass moves all gradients into the new buckets
-        kept = {one: index for index, one in enumerate(self._parameters) if one.grad is not None}
+        kept = {
+            parameter: index
+            for index, parameter in enumerate(self._parameters)
+            if parameter.grad is not None
+        }
         views = views_of(self._wrapper) if kept else {}
         return [
-            kept[one] for one, view in views.items() if one in kept and not _lies_in(one.grad, view)
+            kept[parameter]
+            for parameter, view in views.items()
+            if parameter in kept and not _lies_in(parameter.grad, view)
         ]
 
     def _replay(self, order: list[int]) -> None:

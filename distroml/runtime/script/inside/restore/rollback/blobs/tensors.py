@@ -284,9 +284,17 @@ class State:
 
     def _views(self) -> dict[addresses.Place, Tensor]:
         """Return the parts of DDP's buckets into which gradients are loaded, by place."""
-        views = {one: view for buckets in self._buckets for one, view in buckets.views().items()}
+        views = {
+            parameter: view
+            for buckets in self._buckets
+            for parameter, view in buckets.views().items()
+        }
         numbered = enumerate(self._with_gradients())
-        return {(addresses.GRADIENTS, at): views[one] for at, one in numbered if one in views}
+        return {
+            (addresses.GRADIENTS, at): views[parameter]
+            for at, parameter in numbered
+            if parameter in views
+        }
 
     def _roots(self) -> dict[str, Any]:
         return addresses.trained_roots(self._with_gradients(), self._optimizers)

@@ -89,7 +89,7 @@ def groups_of(optimizer: Any, number: int, wrappers: Wrappers) -> list[Group]:
     replicas = wrappers.replicas()
     groups: dict[tuple[Ranks, bool], Group] = {}
     layouts: dict[object, list[tuple[Ranks, bool]]] = {}
-    parameters = (one for group in optimizer.param_groups for one in group["params"])
+    parameters = (parameter for group in optimizer.param_groups for parameter in group["params"])
     for index, parameter in enumerate(parameters):
         wrapper, ranks, label = replicas.get(id(parameter), (None, (), (number, index)))
         places = [(ranks, True)]
@@ -137,7 +137,7 @@ def may_share_batches(ranks: Ranks, own_groups: Iterable[Any]) -> bool:
     return any(
         len({*members} & {*ranks}) > 1 and distributed.get_backend(group) == backend
         for group, members in list(distributed.distributed_c10d._world.pg_group_ranks.items())
-        if group is not world and not any(group is one for one in own)
+        if group is not world and not any(group is other for other in own)
     )
 
 

@@ -19,12 +19,21 @@ from .updates import Updates
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
-    from typing import Any
+    from typing import Any, Protocol
 
     from ....hooks.features import Feature
     from ....hooks.imports import Imports
     from ....hooks.wrappers import Call
-    from ..watch import Watch
+
+    class Watch(Protocol):
+        """What the checks need of ``watch.Watch``."""
+
+        step: int
+        gpu: Any
+
+        def act(self, action: Callable[..., object], *arguments: Any) -> None: ...
+        def read(self, scalars: list[Any], then: Callable[[list[float]], None]) -> None: ...
+
 
 _LIST_ITERATOR: type = type(iter([]))
 MAX_PLATFORM_CHARACTERS = 100
@@ -193,7 +202,11 @@ class Checks:
 
     def _sample_rounding(self, optimizer: Any) -> None:
         self._wants_rounding, torch = False, self._torch
-        parts = (plain(torch, one) for group in optimizer.param_groups for one in group["params"])
+        parts = (
+            plain(torch, parameter)
+            for group in optimizer.param_groups
+            for parameter in group["params"]
+        )
         if not (weights := [part for part in parts if part is not None]):
             return
         device = self._watch.gpu or weights[0].device

@@ -177,7 +177,7 @@ class Looks:
         known = vars(optimizer).get(
             "state", {}
         )  # a replay would take the attribute's use for the script's
-        states = [known[one] for one in group.parameters if one in known]
+        states = [known[parameter] for parameter in group.parameters if parameter in known]
         counts = [state["step"] for state in states if isinstance(state, dict) and "step" in state]
         count: Any = counts[0] if counts else 0
         slots = (slot for state in states if isinstance(state, dict) for slot in state.values())
@@ -204,7 +204,9 @@ class Looks:
         weights = (
             [*map(self._plain, group.parameters)] if group.are_replicas and REPLICAS.is_on else []
         )
-        gradients = [self._plain(one.grad) for one in group.parameters] if weights else []
+        gradients = (
+            [self._plain(parameter.grad) for parameter in group.parameters] if weights else []
+        )
         tensors = [tensor for tensor in (*weights, *gradients) if tensor is not None]
 
         def tell(values: list[Any]) -> None:

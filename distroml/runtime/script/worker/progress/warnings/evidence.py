@@ -10,8 +10,8 @@ from typing import Final
 from msgspec.structs import replace
 
 from distroml.model.jobs.evidence.warnings import Course, NotFinite, Numerics, Pace
-from distroml.runtime.script.worker.progress.comparisons import ComparisonEvidence
 from distroml.runtime.script.worker.progress.pipe import Checked, Paced
+from distroml.runtime.script.worker.progress.warnings.comparisons import ComparisonEvidence
 
 STRETCHES: Final = 3
 """The number of consecutive stretches of steps over which a rank's pace is reported."""
