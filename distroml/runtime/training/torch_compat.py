@@ -829,11 +829,8 @@ _attribute(
     "DDP._join_config",
     lambda: _stub_of(resolve_name("torch.distributed.algorithms.join:Joinable")),
 )
-_attribute(
-    Part.SCRIPTS,
-    "FSDPState._state_ctx",
-    lambda: _stub_of(resolve_name("torch.distributed.fsdp._fully_shard._fsdp_state:FSDPState")),
-)
+_FSDP_STATE = _late(Part.SCRIPTS, "torch.distributed.fsdp._fully_shard._fsdp_state:FSDPState")
+_attribute(Part.SCRIPTS, "FSDPState._state_ctx", lambda: _stub_of(_FSDP_STATE()))
 _attribute(Part.SCRIPTS, "DDP._module_parameters", lambda: _stub_of(_DDP))
 _late(Part.SCRIPTS, "torch.distributed.fsdp._fully_shard._fsdp_state:FSDPState._root_pre_forward")
 _late(Part.SCRIPTS, "torch.nn.utils.clip_grad:_get_total_norm")

@@ -298,6 +298,11 @@ def compiled():
     return graphs, model[0].weight.tolist(), {"warnings": len(caught)}
 
 
+class Squashed(nn.Linear):
+    def forward(self, batch):
+        return super().forward(batch).tanh()
+
+
 def compiled_ddp():
     """Return the graphs and the weights of a compiled DDP model with a scaler, and the files in an error of the scaler."""
     graphs = []
@@ -307,7 +312,7 @@ def compiled_ddp():
         return graph
 
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
-    wrapper = nn.parallel.DistributedDataParallel(nn.Linear(4, 2))
+    wrapper = nn.parallel.DistributedDataParallel(Squashed(4, 2))
     model, scaler = torch.compile(wrapper, backend=backend), torch.amp.GradScaler("cpu")
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     for _ in range(3):
