@@ -16,7 +16,7 @@ _HERE = os.path.dirname(__file__) + os.sep
 _STANDARD = os.path.dirname(os.__file__) + os.sep
 _DISTROML = os.path.normpath(os.path.join(_HERE, "..", "..", "..", "..")) + os.sep
 _RUNTIME = os.path.join(_DISTROML, "runtime", "")
-_HELPERS = ("torch", "accelerate", "tqdm")
+_HELPERS = ("torch", "accelerate", "transformers", "lightning", "pytorch_lightning", "tqdm")
 MAX_FILE_CHARACTERS = 60
 
 
