@@ -107,7 +107,7 @@ class Checks:
         is_wanted: Callable[[], bool],
     ) -> None:
         def observe(instance: Any, *arguments: object) -> None:
-            self._watch.act(observer, instance, arguments)
+            self._watch.act(feature.safely, observer, instance, arguments)
 
         if feature.is_on and name in vars(owner):
             tap = Tap(owner, name, observe, is_wanted, self._is_compiling)
@@ -123,13 +123,10 @@ class Checks:
         def add(wrapper: Any, *_: object) -> None:
             WATCH.safely(looks.wrappers.add, wrapper)  # also in a rehearsal
 
-        name = (
-            "_build_debug_param_to_name_mapping"  # the constructor calls it, and so does unpickling
-        )
-        if name in vars(ddp):
-            WATCH.replace(
-                ddp, name, Tap(ddp, name, add, lambda: True, self._is_compiling), OBSERVES
-            )
+        # The constructor calls this, and so does unpickling.
+        if (name := "_build_debug_param_to_name_mapping") in vars(ddp):
+            tap = Tap(ddp, name, add, lambda: True, self._is_compiling)
+            WATCH.replace(ddp, name, tap, OBSERVES)
         if REPLICAS.is_on or BATCHES.is_on:
             self._tap(WATCH, ddp, "_pre_forward", looks.note_pass_of_ddp, self._wants_passes)
 
@@ -148,13 +145,11 @@ class Checks:
         def note_pass(call: Call) -> None:
             sampler = call.arguments[0]
             # A subclass may change the order that it gets.
-            is_plain = (
-                type(sampler).__iter__ is kind.__iter__ and type(call.result) is _LIST_ITERATOR
-            )
-            if self._orders is not None and is_plain and sampler.shuffle and self._is_training():
-                self._orders.note_pass(
-                    sampler, call.result, self._watch.step, callers.line_of_training()
-                )
+            if type(sampler).__iter__ is not kind.__iter__ or not sampler.shuffle:
+                return
+            if self._orders and type(call.result) is _LIST_ITERATOR and self._is_training():
+                line = callers.line_of_training()
+                self._orders.note_pass(sampler, call.result, self._watch.step, line)
 
         def note_epoch(call: Call) -> None:
             if self._orders is not None:

@@ -174,9 +174,8 @@ class Looks:
         is_first = str(group.ranks[0]) == os.environ.get("RANK")
         is_named = is_first and group.are_replicas and REPLICAS.is_on
         names = _packed(_names(group)) if is_named else ""
-        known = vars(optimizer).get(
-            "state", {}
-        )  # a replay would take the attribute's use for the script's
+        # A replay would take a use of the attribute for the script's.
+        known = vars(optimizer).get("state", {})
         states = [known[parameter] for parameter in group.parameters if parameter in known]
         counts = [state["step"] for state in states if isinstance(state, dict) and "step" in state]
         count: Any = counts[0] if counts else 0
@@ -194,32 +193,28 @@ class Looks:
         self.reader.read([*scalars, *([count.reshape(()).long()] if is_tensor else [])], tell)
 
     def _look_at(self, key: int, group: Group, optimizer: Any, track: _Track) -> None:
-        rates = [options.get("lr") for options in optimizer.param_groups]
-        rates = [rate.item() if self._is_on_host(rate) else rate for rate in rates]
-        are_known = RATES.is_on and all(
-            type(rate) in (int, float) and math.isfinite(rate) for rate in rates
-        )
-        rate = [float(rates[0]), combined(map(float, rates))] if are_known else None
-        step, route = track.step, self._route(group, track)
-        weights = (
-            [*map(self._plain, group.parameters)] if group.are_replicas and REPLICAS.is_on else []
-        )
-        gradients = (
-            [self._plain(parameter.grad) for parameter in group.parameters] if weights else []
-        )
-        tensors = [tensor for tensor in (*weights, *gradients) if tensor is not None]
+        step, rate, route = track.step, self._rate(optimizer), self._route(group, track)
+        parameters = group.parameters if group.are_replicas and REPLICAS.is_on else []
+        gradients = [parameter.grad for parameter in parameters]
+        tensors = dict(enumerate(map(self._plain, [*parameters, *gradients])))
+        places, count = [at for at, part in tensors.items() if part is not None], len(parameters)
 
         def tell(values: list[Any]) -> None:
-            left = iter(values)
-            sums = [0 if tensor is None else next(left) for tensor in is_read]
-            own, summed = sums[: len(sums) // 2], sums[len(sums) // 2 :]
+            by_place = dict(zip(places, values))
+            sums = [by_place.get(at, 0) for at in range(2 * count)]
             # A power of two leaves a rest of this prime, so that one flipped bit always changes a mark.
-            marks = base64.b64encode(bytes(value % 251 for value in own[:MAX_MARKS])).decode()
-            replica = [combined(own), combined(summed), route] if values else None
-            self._tell("Looked", key, [step, rate, replica], marks)
+            marks = bytes(value % 251 for value in sums[: min(count, MAX_MARKS)])
+            replica = [combined(sums[:count]), combined(sums[count:]), route] if values else None
+            self._tell("Looked", key, [step, rate, replica], base64.b64encode(marks).decode())
 
-        is_read = [None if tensor is None else True for tensor in (*weights, *gradients)]
-        self.reader.read([sum_of_bits(self._torch, tensor) for tensor in tensors], tell)
+        self.reader.read([sum_of_bits(self._torch, tensors[at]) for at in places], tell)
+
+    def _rate(self, optimizer: Any) -> list[float] | None:
+        """Return the fields of an optimizer's ``Rate``, or None if a rate is no number on the host."""
+        rates = [options.get("lr") for options in optimizer.param_groups]
+        rates = [rate.item() if self._is_on_host(rate) else rate for rate in rates]
+        are_known = all(isinstance(rate, (int, float)) and math.isfinite(rate) for rate in rates)
+        return [float(rates[0]), combined(map(float, rates))] if RATES.is_on and are_known else None
 
     def _route(self, group: Group, track: _Track) -> str:
         """Return the ``Route`` of the forward passes since an optimizer's last look."""
