@@ -120,7 +120,7 @@ def test_a_warning_about_a_script_that_has_finished_still_fails_the_run(launch):
 
 def test_a_spare_that_rounds_differently_is_named_and_a_restart_is_checked_again(launch, port):
     line = f"--nnodes 2 --master-addr 127.0.0.1 --master-port {port} --no-standby"
-    key = {"DISTROML_RUN_KEY": bytes(range(32)).hex()}
+    key = {"DISTROML_RUN_KEY": bytes(range(32)).hex(), "OMP_NUM_THREADS": "1"}
     own = ({}, {}, {"ATEN_CPU_CAPABILITY": "default"})
     hosts = [
         launch(f"{line} --node-rank {at} {HABITS} endless unsharded", "", env=key | own[at])

@@ -307,6 +307,9 @@ class Watch:
     def _note_step(self, optimizer: Any, is_new: bool) -> None:
         if id(optimizer) not in self._weights.optimizers:
             self._weights.optimizers[id(optimizer)] = optimizer
+            self._told_s = (
+                0.0  # from the next report, the worker learns how the job numbers these steps
+            )
             self._pid = self._pid or os.getpid()
             for group in optimizer.param_groups:
                 for parameter in group["params"][:1]:
