@@ -180,7 +180,7 @@ class _Watch:
         ends_s = time.monotonic() + REPORTS_S
         while (now_s := time.monotonic()) < ends_s and (status := await job.status()).job:
             self.run.warnings = status.warnings or self.run.warnings
-            if status.job["step"] >= self.run.steps - 1:
+            if all(worker["step"] >= self.run.steps - 1 for worker in status.job["workers"]):
                 ends_s = min(ends_s, now_s + COMPARISON_S)
             await asyncio.sleep(POLL_S)
 

@@ -366,7 +366,7 @@ def _recovery(run: Run) -> Recovery | None:
 
 def _notes(calm: Run, protection: Protection | None, recovery: Recovery | None) -> list[str]:
     notes = [f"Even without failures, {warning}." for warning in calm.warnings]
-    if len(set(calm.digests)) > 1 and not notes:
+    if len(set(calm.digests)) > 1:
         notes.append(
             "Even without failures, the ranks have different weights. Unless the model is sharded, they do not train together."
         )
