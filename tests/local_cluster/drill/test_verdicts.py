@@ -158,3 +158,10 @@ def test_a_restart_against_the_announcement_is_pointed_out_with_its_reason() -> 
     text = "\n".join(lines_of(judge(calm(), run)))
     assert "Reason      x: has changed" in text
     assert "although it had announced" in text
+
+
+def test_the_warnings_of_the_calm_run_are_notes() -> None:
+    run = calm()
+    run.warnings = ["ranks 0-1 get the same batches"]
+    text = " ".join(" ".join(lines_of(judge(run, killed()))).split())
+    assert "Even without failures, ranks 0-1 get the same batches." in text
