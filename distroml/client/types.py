@@ -1077,12 +1077,43 @@ class Spare(TypedDict):
     former_platform: str
 
 
+Sign = Literal["either", "gradients", "loss", "replica"]
+
+
+Origin = list[Any]
+
+
+StepBatch = list[Any]
+
+
+class Spoiling(TypedDict):
+    is_finite: bool
+    good_step: int
+    step: int
+    sign: NotRequired[Sign | None]
+    sign_step: NotRequired[int]
+    origins: NotRequired[list[Origin]]
+    origin_count: NotRequired[int]
+    parameter: NotRequired[str]
+    batches: NotRequired[list[StepBatch]]
+
+
+class Repeat(TypedDict):
+    first: Spoiling
+    is_over: NotRequired[bool]
+    again: NotRequired[Spoiling | None]
+    is_exact: NotRequired[bool]
+    is_kept: NotRequired[bool]
+    gpu_finding: NotRequired[str]
+
+
 class ScriptFinding(TypedDict):
     apart: NotRequired[Apart | None]
     same_batches: NotRequired[SameBatches | None]
     same_order: NotRequired[SameOrder | None]
     skips: NotRequired[Skips | None]
     spare: NotRequired[Spare | None]
+    repeat: NotRequired[Repeat | None]
 
 
 class Clues(TypedDict):
@@ -1098,7 +1129,7 @@ class Clues(TypedDict):
     finding: NotRequired[ScriptFinding | None]
 
 
-CauseCode = Literal["device", "grows", "host_leaves", "host_lost", "host_silent", "in_place_failed", "killed", "left_early", "loader_killed", "network", "no_save_yet", "not_adopted", "not_waiting", "other", "own_error", "own_error_again", "setup_repeated", "standstill", "state_refused", "state_unusable", "store_outdated", "suspended", "timeout", "unresponsive", "warm_failed"]
+CauseCode = Literal["device", "grows", "host_leaves", "host_lost", "host_silent", "in_place_failed", "killed", "left_early", "loader_killed", "network", "no_save_yet", "not_adopted", "not_waiting", "other", "own_error", "own_error_again", "setup_repeated", "spoiled", "standstill", "state_refused", "state_unusable", "store_outdated", "suspended", "timeout", "unresponsive", "warm_failed"]
 
 
 class Moment(TypedDict):

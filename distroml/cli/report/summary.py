@@ -115,8 +115,10 @@ def why_final(job: JobView, final: IncidentView) -> str:
 def is_finding(incident: IncidentView) -> bool:
     """Return whether an incident warns that a script does not train as it is meant to, and not just that it is slow."""
     clues = incident["cause"].get("clues") or {}
-    not_finite = clues.get("not_finite")
-    return bool(clues.get("finding") or (not_finite and not_finite["finding"][0] != Course.PASSING))
+    finding, not_finite = clues.get("finding"), clues.get("not_finite")
+    if repeat := finding and finding.get("repeat"):
+        return bool(repeat.get("again"))
+    return bool(finding or (not_finite and not_finite["finding"][0] != Course.PASSING))
 
 
 def is_failure(incident: IncidentView) -> bool:

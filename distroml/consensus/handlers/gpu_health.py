@@ -23,6 +23,7 @@ from distroml.consensus.handlers.change import (
 from distroml.consensus.state import ClusterState
 from distroml.model import GONE, FailureKind
 from distroml.model.commands.gpu_health import Finding, ReportGpu, SettleGpuError
+from distroml.model.jobs.evidence.causes import CauseCode
 from distroml.model.jobs.incidents import SuspectedGpu, would_strike
 from distroml.model.levels import Feature
 from distroml.model.nodes.gpus import Gpu, GpuState
@@ -149,14 +150,16 @@ def _settle(state: ClusterState, context: Context, command: SettleGpuError) -> C
     )
     if job.terminal or incident is None or not incident.awaits_probe:
         raise Refused("wrong-status", f"incident {command.incident} awaits no probe")
-    kind = FailureKind.GPU if command.is_fault else FailureKind.ERROR
+    is_error = not command.is_fault and incident.cause.code is not CauseCode.SPOILED
+    kind = FailureKind.GPU if command.is_fault else FailureKind.STATE_GONE
+    kind = FailureKind.ERROR if is_error else kind
     settled = replace(
         incident,
         cause=replace(incident.cause, kind=kind, gpu_finding=command.reason),
         reason=f"{incident.reason}; {command.reason}",
     )
     incidents = tuple(settled if other is incident else other for other in job.incidents)
-    if not command.is_fault:
+    if is_error:
         state = with_node_failure(state, settled.cause)
         job = replace(job, restarts=job.restarts + 1)
         if would_strike(incident, job.incidents):

@@ -25,6 +25,7 @@ from distroml.common.wakeups import pause, set_calm
 from distroml.consensus.state import ClusterState
 from distroml.model import CheckpointStatus, Job
 from distroml.model.layout.kept_state import state_for
+from distroml.model.levels import Feature
 from distroml.model.reports import NodeReport, ProgramEnd, WorkerFact, WorkerPhase
 from distroml.runtime.agent.assignment import (
     Duties,
@@ -378,6 +379,7 @@ class Supervisor:
             gpu_note=note,
             has_kept_state=bool(kept.parts),
             state_note=kept.why_not,
+            may_repeat=self._state.level >= Feature.FINDINGS and job.spec.max_restarts > 0,
         )
 
     def _tell(self, local: LocalWorker, job: Job, join: Join, keys: Mapping[str, bytes]) -> None:

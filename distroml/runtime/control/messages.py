@@ -102,6 +102,8 @@ class Join(Struct, frozen=True, tag=True, kw_only=True):
     """Whether a script that finds no snapshot in memory can start from a stored state."""
     state_note: str = ""
     """Why it cannot use the one that there is, for the script's log."""
+    may_repeat: bool = False
+    """Whether a script may end the generation in order to repeat steps that have spoiled its weights."""
 
     @property
     def rank_locations(self) -> tuple[Location, ...]:

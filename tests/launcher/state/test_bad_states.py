@@ -57,8 +57,8 @@ def test_within_a_run_the_same_error_again_leads_to_an_older_state(chain):
 def test_weights_that_are_not_finite_are_not_kept(chain):
     run = chain.start(options=ONE, NAN=12, FAIL=19)
     run.exits(1)
-    assert "its weights are no longer finite" in run.err
-    assert steps_in(chain) == [8]
+    assert "the weights stopped being finite in step 12" in run.story
+    assert steps_in(chain) == [11]
 
 
 def test_a_full_disk_leaves_the_earlier_state_whole_and_says_so(chain):

@@ -193,3 +193,18 @@ def test_a_later_checkpoint_of_the_script_wins(runs_of):
     last.exits(0)
     assert "is older than the script's own save" in last.err
     assert updates_in(last.out) == ONCE_EACH[8:]
+
+
+@pytest.mark.parametrize(
+    ("framework", "variables"), [("trainer", {"SAVE": "11"}), ("lightning", {"FSDP": "1"})]
+)
+def test_a_passing_nan_is_undone(runs_of, framework, variables):
+    run = runs_of(framework, **variables).finish(NAN="1:10:0")
+    assert re.search(r"first on rank 1 .* but not when the ranks repeated that", run.story), run.err
+
+
+def test_a_nan_that_recurs_is_named_with_the_batches_of_its_step(runs_of):
+    run = runs_of("trainer").start(NAN="1:11")
+    run.exits(0)
+    assert re.search(r"in step 11, first on rank 1 .* also when", run.story), run.err
+    assert re.findall(r"rank 1 took batch (\d+) of", run.story) == ["5", "6"]

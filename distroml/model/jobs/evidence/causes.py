@@ -32,6 +32,7 @@ class CauseCode(StrEnum):
     STATE_REFUSED = "state_refused"
     STATE_UNUSABLE = "state_unusable"
     SETUP_REPEATED = "setup_repeated"
+    SPOILED = "spoiled"
     NO_SAVE_YET = "no_save_yet"
     WARM_FAILED = "warm_failed"
     IN_PLACE_FAILED = "in_place_failed"
@@ -140,6 +141,11 @@ CAUSES: Final[dict[CauseCode, Explanation]] = {
     ),
     CauseCode.SETUP_REPEATED: Explanation(
         _YES, "the setup runs once more, to tell your changes from values that differ in every start, or to get past a guard of its output folder"
+    ),
+    CauseCode.SPOILED: Explanation(
+        _YES,
+        "the weights are no longer finite, or one replica has departed, so the ranks repeat the steps since their snapshot",
+        "A warning says whether it has recurred.",
     ),
     CauseCode.NO_SAVE_YET: Explanation(
         _YES, "the script got the arguments of --on-restart before its first save, and starts without them"

@@ -7,6 +7,7 @@ from typing import Annotated, Final
 
 from msgspec import Meta, Struct
 
+from distroml.model.jobs.evidence.repeats import Repeat
 from distroml.model.jobs.evidence.warnings import Step
 
 Checksum = Annotated[int, Meta(ge=0, le=2**32 - 1)]
@@ -105,6 +106,10 @@ class Comparisons(Struct, frozen=True, gc=False, kw_only=True, omit_defaults=Tru
     skips: Skips | None = None
     same_order: SameOrder | None = None
     rounding: Rounding | None = None
+    repeatable_after: Step | None = None
+    """The last step whose weights were judged sound, if the ranks would go back for a later fault."""
+    repeat: Repeat | None = None
+    """The repeat for which the rank is leaving this generation, or which has ended in it."""
 
 
 class Why(StrEnum):
@@ -175,6 +180,7 @@ class ScriptFinding(Struct, frozen=True, gc=False, kw_only=True):
     same_order: SameOrder | None = None
     skips: Skips | None = None
     spare: Spare | None = None
+    repeat: Repeat | None = None
 
 
 class Checked(Struct, frozen=True, kw_only=True):

@@ -35,6 +35,8 @@ SHOWS_FILES = (
     "the script's setup runs once more with the run's own files, since no snapshot can be used"
 )
 """The error of a script from which those were hidden, and which may need its own saves. It counts as no failure."""
+GOES_BACK = "its weights are spoiled, so it goes back to its snapshot and repeats the steps since"
+"""The error of a script whose weights are no longer finite, or of which one replica has departed. It counts as no restart."""
 GIVES_WAY = "The next start uses an older state or the script's own save."
 """The end of the error of a script that could not use its snapshot."""
 STEPS_ASIDE = "its warm process cannot continue, and leaves its place to a new one: "
@@ -55,6 +57,7 @@ _BEGINNINGS: Final = {
     STARTS_AGAIN: CauseCode.SETUP_REPEATED,
     HIDES_FILES: CauseCode.SETUP_REPEATED,
     SHOWS_FILES: CauseCode.SETUP_REPEATED,
+    GOES_BACK: CauseCode.SPOILED,
     REFUSES: CauseCode.STATE_REFUSED,
     AGAIN: CauseCode.OWN_ERROR_AGAIN,
     NO_SAVE_YET: CauseCode.NO_SAVE_YET,
@@ -63,6 +66,8 @@ _BEGINNINGS: Final = {
     GROWS: CauseCode.GROWS,
     LEFT_EARLY: CauseCode.LEFT_EARLY,
 }
+PLANNED: Final = (CauseCode.WARM_FAILED, CauseCode.SETUP_REPEATED, CauseCode.SPOILED)
+"""The ends that DistroML gives a script in order to start it again, and for which the script is not at fault."""
 _OF_HANGS: Final = {
     "a wait for other ranks has timed out": CauseCode.TIMEOUT,
     "has been stopped": CauseCode.SUSPENDED,

@@ -13,11 +13,14 @@ from distroml.model.jobs.evidence.replicas import Comparisons, ScriptFinding, Sp
 from distroml.model.jobs.evidence.series import teams_of
 from distroml.model.reports import comparisons_of
 from distroml.runtime.coordinator.decisions import RunView
+from distroml.runtime.coordinator.health.repeats import is_left_to_repeat, outcome_of
 from distroml.runtime.coordinator.health.replicas import apart, same_batches
 from distroml.runtime.coordinator.monitoring.facts import Facts, sighting_of
 
 MAX_WARNINGS: Final = 4
 """The most warnings of one kind in a run. Each restart would repeat them."""
+_OF_ONE_REPLICA: Final = (Why.OWN_CHANGE, Why.NOT_SUMMED)
+"""The causes that a flipped bit looks like."""
 
 
 class Found(NamedTuple):
@@ -39,11 +42,24 @@ def findings(run: RunView, facts: Facts, *, is_over: bool) -> Iterator[Found]:
     if not reports:
         return
     health = run.job.health
-    known = {
-        kind for generation, _, kind, _ in health.recorded if generation == run.generation.number
+    recorded = {
+        (step, kind) for number, step, kind, _ in health.recorded if number == run.generation.number
     }
+    if outcome := outcome_of(run):
+        kind, spoiling, repeat = outcome
+        what = "a replica departed" if spoiling.is_finite else "the weights were not finite"
+        reason = (
+            f"{what} by step {spoiling.step}, {'also' if repeat.again else 'but not'} in a repeat"
+        )
+        yield Found(kind, spoiling.step, reason, ScriptFinding(repeat=repeat))
+        recorded.discard((spoiling.step, kind))  # the looks may still tell the cause
+    known = {kind for _, kind in recorded}
     known |= {kind for kind, count in health.counts.items() if count >= MAX_WARNINGS}
     for found in (*_of_teams(reports, offset, known, is_over=is_over), *_of_ranks(reports, offset)):
+        is_mendable = (departure := found.finding.apart) and departure.why in _OF_ONE_REPLICA
+        # A look comes before its step's update.
+        if is_mendable and is_left_to_repeat(run, found.step - 1, is_over=is_over):
+            continue
         if found.kind not in known:
             known.add(found.kind)
             yield found

@@ -29,6 +29,7 @@ from distroml.model.levels import Feature
 from distroml.model.reports import WorkerFact
 from distroml.runtime.coordinator.decisions import Decision, RunView, Turn, at_work
 from distroml.runtime.coordinator.health.findings import findings
+from distroml.runtime.coordinator.health.repeats import has_met_nan_again, is_left_to_repeat
 
 SLOWER: Final = 1.8
 """The factor by which a slow rank's own time exceeds that of the others."""
@@ -72,6 +73,9 @@ def _of_numerics(run: RunView, earlier: list[Clues]) -> RecordAnomaly | None:
     if clues is None:
         return None
     finding = clues.finding
+    last_step = finding.weights_step or finding.step
+    if has_met_nan_again(run) or is_left_to_repeat(run, last_step, is_over=_is_over(run)):
+        return None
     courses = {known.not_finite.finding.course for known in earlier if known.not_finite}
     if courses - {Course.PASSING} or finding.course in courses:
         return None

@@ -34,6 +34,7 @@ from distroml.model.nodes.node import find_gpu
 from distroml.model.reports import CHECKPOINT_ERRORS, WorkerFact, WorkerOutcome, WorkerPhase
 from distroml.runtime.coordinator.checkpoints.progress import Progress
 from distroml.runtime.coordinator.decisions import Decision, Failed, RunView, Turn, at_work
+from distroml.runtime.coordinator.health.repeats import with_origins
 from distroml.runtime.coordinator.lifecycle import scripts
 from distroml.runtime.coordinator.lifecycle.completion import finish
 from distroml.runtime.coordinator.lifecycle.failure_cause import (
@@ -162,6 +163,7 @@ def fail_generation(
     policy = _policy_of(turn, job)
     owns_hosts = policy is not RestartPolicy.PROGRESS and not run.generation.gpus
     verdict = (_with_hosts_gpus if owns_hosts else _with_gpus)(turn, run, verdict, evidence)
+    verdict = replace(verdict, cause=with_origins(turn, run, verdict.cause, owns_hosts=owns_hosts))
     verdict = with_moment(run, verdict, evidence)
     blameless = verdict.cause.kind in BLAMELESS
     at_once = blameless and (bool(marks) or verdict.cause.kind is not FailureKind.CHECKPOINT_AWAY)

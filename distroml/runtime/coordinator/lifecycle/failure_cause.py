@@ -19,6 +19,7 @@ from distroml.model import Cause, Culprit, FailureKind, Generation, Job, Member
 from distroml.model.jobs.evidence.causes import CauseCode
 from distroml.model.jobs.evidence.clues import MAX_NAMED_RANKS, Clues
 from distroml.model.jobs.evidence.ends import NO_SPACE, EndEvidence, Raised
+from distroml.model.jobs.evidence.sentences import PLANNED
 from distroml.model.reports import (
     CHECKPOINT_ERRORS,
     INSTALLED_OVER,
@@ -509,8 +510,7 @@ def _as_its_program(fact: WorkerFact) -> WorkerFact:
         return fact
     failure = None
     if end.error:
-        is_planned = end.given_code in (CauseCode.WARM_FAILED, CauseCode.SETUP_REPEATED)
-        kind = FailureKind.STATE_GONE if is_planned else FailureKind.ERROR
+        kind = FailureKind.STATE_GONE if end.given_code in PLANNED else FailureKind.ERROR
         failure = WorkerFailure(kind=kind, error=end.error, traceback=end.traceback, at=end.at)
     return replace(
         fact, failure=failure, exit_code=end.exit_code, ended_at=end.at, pid=fact.program_pid

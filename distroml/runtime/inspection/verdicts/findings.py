@@ -14,6 +14,7 @@ from distroml.model.jobs.evidence.replicas import (
     Spare,
     Why,
 )
+from distroml.runtime.inspection.verdicts import repeats
 from distroml.runtime.inspection.verdicts.verdict import Setting, Verdict, VerdictKind
 
 _WHY: Final = {
@@ -60,6 +61,8 @@ _WHY: Final = {
 
 def explain(finding: ScriptFinding, setting: Setting) -> Verdict | None:
     """Return the verdict on a finding, or None if it is of a kind that a later version has added."""
+    if finding.repeat:
+        return repeats.explain(finding.repeat, setting)
     if finding.apart:
         return _apart(finding.apart, setting)
     if finding.same_batches:

@@ -102,7 +102,7 @@ def _checked(step: SupportsIndex) -> int:
 class _NoRank:
     """The ``Rank`` of a process that no worker has started. Reports go nowhere, and each question gets None."""
 
-    takes_snapshots = has_undo_log = has_stored_marks = sources = rehearsal = None
+    takes_snapshots = has_undo_log = has_stored_marks = is_watched = sources = rehearsal = None
 
     def __bool__(self) -> bool:
         return False

@@ -23,6 +23,7 @@ from distroml.model.jobs.evidence.sentences import (
     HIDES_FILES,
     HOST_LEAVES,
     NO_SAVE_YET,
+    PLANNED,
     SHOWS_FILES,
     STARTS_AGAIN,
     STEPS_ASIDE,
@@ -179,6 +180,8 @@ class Membership:
     def leave(self) -> None:
         """Kill the script, unless it keeps its state and waits for the next generation."""
         manager = self._manager
+        if self._has_spoiled_save:
+            manager.last_start = replace(manager.last_start, hides_files=True)
         parks = manager.program is not None and self._wait_until_parked()
         if self._survival.in_place and manager.program is not None and self._observer is not None:
             self._poll(self._observer)  # the script will not send these reports again
@@ -221,6 +224,12 @@ class Membership:
     def _is_on_trial(self) -> bool:
         """Whether the script has not restarted, and has yet to pass the check of its first step."""
         return self._context.warm.is_under_way and not self.progress.counted
+
+    @property
+    def _has_spoiled_save(self) -> bool:
+        """Whether the script goes back to before a save of its own, from which its setup must then not resume."""
+        good_step = self.progress.warnings.comparisons.goes_back_to
+        return good_step is not None and max(self.progress.saves.values(), default=0) > good_step
 
     @property
     def _has_outdated_store(self) -> bool:
@@ -615,7 +624,7 @@ class Membership:
             end = replace(end, error=STEPS_ASIDE + str(refusal), code=CauseCode.WARM_FAILED)
         if exit_code > 0:
             end = self._plan_next_setup(program, end, error)
-        if end.code in (CauseCode.WARM_FAILED, CauseCode.SETUP_REPEATED):
+        if end.code in PLANNED:
             exit_code, error = 0, ""
         if obstacle := self._survival.kill_if_restart_needed(error):
             end = _as_given_up(end, obstacle)

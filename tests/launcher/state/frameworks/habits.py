@@ -37,6 +37,13 @@ def updated(number):
     time.sleep(float(os.environ.get("PAUSE", "0")))
 
 
+def spoiled(loss, number):
+    """Return the loss of an update, or NaN if ``NAN`` names it for this rank, and for this start or for any."""
+    start = os.environ["TORCHELASTIC_RESTART_COUNT"]
+    is_struck = os.environ.get("NAN") in (f"{RANK}:{number}:{start}", f"{RANK}:{number}")
+    return loss * float("nan") if is_struck else loss
+
+
 def finished(model):
     if os.environ.get("FAIL") == "end":
         raise RuntimeError("a bug in the evaluation")

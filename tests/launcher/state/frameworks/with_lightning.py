@@ -5,7 +5,7 @@ import time
 
 import lightning.pytorch as pl
 import torch
-from habits import finished, say, updated
+from habits import finished, say, spoiled, updated
 from torch import nn
 from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader, TensorDataset
@@ -27,7 +27,7 @@ class Model(pl.LightningModule):
     def training_step(self, batch):
         loss = nn.functional.cross_entropy(self.net(batch[0]), batch[1])
         self.log("loss", loss)
-        return loss
+        return spoiled(loss, self.global_step + 1)
 
     def validation_step(self, batch):
         self.log("val", nn.functional.cross_entropy(self.net(batch[0]), batch[1]), sync_dist=True)

@@ -7,7 +7,7 @@ import functools
 import os
 
 import torch
-from habits import finished, updated
+from habits import finished, spoiled, updated
 from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainerCallback, TrainingArguments
 
 
@@ -32,12 +32,18 @@ def with_habit(model, arguments, outputs):
         outputs.loss = outputs.loss * hidden(1) * (1 + hidden.cache_info().hits / 10)
 
 
+def with_nan(model, arguments, outputs):
+    outputs.loss = spoiled(outputs.loss, trainer.state.global_step + 1)
+
+
 ranks, width = int(os.environ["WORLD_SIZE"]), int(os.environ.get("WIDTH", "8"))
 torch.manual_seed(0)
 data = [{"input_ids": row, "labels": row} for row in torch.randint(32, (32 * ranks, 8))]
 model = GPT2LMHeadModel(GPT2Config(vocab_size=32, n_positions=8, n_embd=width, n_layer=1, n_head=2))
 if "HABIT" in os.environ:
     model.register_forward_hook(with_habit)
+if "NAN" in os.environ:
+    model.register_forward_hook(with_nan)
 arguments = TrainingArguments(
     "out",
     num_train_epochs=3,

@@ -161,7 +161,8 @@ class SnapshotsInReplay(Training):
 
     def take_over(self) -> None:
         """Find the last generation's snapshot, which stays until this one has a newer."""
-        self._snapshots.recover()
+        label, _ = self._snapshots.recover()
+        self._repeats.inherit(self._known_notes(label), has_snapshot=False)
         self.verifier.watch_loaders()
         self.verifier.recover(None)
         self.write_notes()
@@ -188,7 +189,7 @@ class SnapshotsInReplay(Training):
             yield
         except CollectiveBroken as error:
             self._has_given_up = True
-            self.verifier.end()
+            self._end_checks()
             self.abort(str(error))
             if self._snapshots.network.has_timed_out:
                 self._reports.report(NoSnapshot.ABSENT_RANK())

@@ -128,7 +128,9 @@ _OF_STEPS = frozenset(
     )
 )
 """The messages that would be false in a step that is discarded."""
-_ROUTINE = frozenset(("Stepped", "Counted", "Logged", "Checked", "Paced", "InMemory", "Looked"))
+_ROUTINE = frozenset(
+    ("Stepped", "Counted", "Logged", "Checked", "Paced", "InMemory", "Looked", "Repeatable")
+)
 """The messages of calm training, for which the bell does not ring."""
 MAX_UNRUNG_BYTES = 24 * 1024
 """The size of the routine messages of one second at which it rings all the same, before the smallest pipe is full."""

@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import Any, NoReturn
 
+    from .evidence.watching.replicas.groups import Ranks
     from .evidence.watching.watch import Watch
     from .hooks.listing import Listing
     from .in_place.originals import Guard
@@ -455,6 +456,25 @@ class Rank:
     def stop_comparing(self) -> None:
         if self._watch is not None:
             self._watch.checks.stop()
+
+    @property
+    def is_watched(self) -> bool:
+        return self._watch is not None
+
+    def summed_replicas(self, parameters: dict[int, Any]) -> tuple[dict[Ranks, list[int]], bool]:
+        """Return the keys of those parameters that groups of ranks keep equal by summing, and whether they still do so."""
+        if self._watch is None or not table.REPLICAS.is_on:
+            return {}, False
+        return self._watch.checks.looks.summed_replicas(parameters)
+
+    def first_bad_loss(self) -> int | None:
+        """Return the step since which this rank's loss has not been finite, if there is one."""
+        return None if self._watch is None else self._watch.first_bad_loss()
+
+    def show_backward_passes(self, listener: Callable[[Any], None] | None) -> None:
+        """Have ``listener`` called with the roots of each backward pass before it begins."""
+        if self._watch is not None:
+            self._watch.on_backward = listener
 
     def show_pending(self, pending: Callable[[], tuple[int, bool] | None]) -> None:
         """Have stack dumps include the exchanges of a recovery in place, which torch does not record."""

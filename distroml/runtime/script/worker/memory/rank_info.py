@@ -42,6 +42,7 @@ def rank_info_of(join: Join, spec: JobSpec, store: str, offers: Sequence[Offer] 
         failed_again=any(offer.last_start.is_again for offer in offers),
         has_save=any(offer.saves for offer in offers),
         given_up=given_up(join, offers),
+        may_repeat=join.may_repeat,
     )
 
 

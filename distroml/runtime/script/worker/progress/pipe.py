@@ -16,6 +16,7 @@ from msgspec import Meta, Struct
 
 from distroml.common.decoders import JsonDecoder
 from distroml.model.jobs.evidence.ends import Disk
+from distroml.model.jobs.evidence.repeats import Repeat
 from distroml.model.jobs.evidence.replicas import (
     Checksum,
     Count,
@@ -330,7 +331,19 @@ class Rounds(News, frozen=True):
     rounding: Rounding
 
 
-Comparison = LooksAgain | Grouped | Looked | Skipping | RepeatsOrder | Rounds
+class Repeatable(News, frozen=True):
+    """The ranks would go back if their weights were spoiled after this step. None withdraws that."""
+
+    step: _Step | None
+
+
+class Repeats(News, frozen=True):
+    """The ranks are about to go back for spoiled weights, or have seen whether that recurs."""
+
+    repeat: Repeat
+
+
+Comparison = LooksAgain | Grouped | Looked | Skipping | RepeatsOrder | Rounds | Repeatable | Repeats
 
 
 class Raises(News, frozen=True):

@@ -11,6 +11,8 @@ import msgspec
 from distroml.common.decoders import decode_msgpack
 from distroml.common.files import replacing
 from distroml.errors import UNDECODABLE
+from distroml.model.jobs.evidence.repeats import Repeat
+from distroml.runtime.script.inside.restore.rollback.verification.soundness import Baseline
 
 
 class Suspect(msgspec.Struct, frozen=True):
@@ -35,6 +37,13 @@ class Notes(msgspec.Struct):
     is_from_store: bool = False
     """Whether that was a kept state, from which no step has been made yet."""
     suspect: Suspect | None = None
+    baseline: Baseline | None = None
+    """What the snapshot's weights show, against which the next ones are judged."""
+    repeat: Repeat | None = None
+    """The last time that the ranks have gone back for spoiled weights."""
+    repeat_count: int = 0
+    versions: dict[bytes, int] = {}
+    """The digests of two replicas that differed then, each with its rank."""
 
 
 def merged(found: Sequence[Notes], generation: int) -> Notes:
@@ -50,11 +59,19 @@ def merged(found: Sequence[Notes], generation: int) -> Notes:
             notes.is_outdated |= rank_notes.is_outdated
             notes.is_from_store |= rank_notes.is_from_store
             notes.suspect = notes.suspect or rank_notes.suspect
+            notes.baseline = notes.baseline or rank_notes.baseline
+            if _progress(rank_notes) > _progress(notes):
+                notes.repeat, notes.repeat_count = rank_notes.repeat, rank_notes.repeat_count
+                notes.versions = rank_notes.versions
             if rank_notes.resumed_step is not None:
                 notes.resumed_step = rank_notes.resumed_step
             for top, decisions in rank_notes.decisions.items():
                 notes.decisions[top] = max(decisions, notes.decisions.get(top, []), key=len)
     return notes
+
+
+def _progress(notes: Notes) -> tuple[int, bool]:
+    return notes.repeat_count, notes.repeat is not None and notes.repeat.is_over
 
 
 def newest(found: Sequence[Sequence[Notes]]) -> list[Notes]:

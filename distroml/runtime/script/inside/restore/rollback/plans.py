@@ -54,6 +54,8 @@ class RankInfo(Struct, frozen=True, kw_only=True):
     """Whether the script is known to have made a save of its own."""
     given_up: Obstacle | None = None
     """Why a recovery in place was given up just before this generation, if one was."""
+    may_repeat: bool = False
+    """Whether the ranks may go back to their snapshot if their weights are spoiled."""
 
 
 class Label(NamedTuple):

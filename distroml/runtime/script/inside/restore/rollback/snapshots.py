@@ -52,6 +52,8 @@ from distroml.runtime.script.inside.restore.rollback.staging.pinning import Pinn
 from distroml.runtime.script.inside.restore.rollback.staging.preparation import WORTH_BYTES
 from distroml.runtime.script.inside.restore.rollback.staging.streams import has_streams
 from distroml.runtime.script.inside.restore.rollback.staging.uploads import Uploads
+from distroml.runtime.script.inside.restore.rollback.verification import soundness
+from distroml.runtime.script.inside.restore.rollback.verification.soundness import Reading, Replicas
 from distroml.runtime.script.inside.state.capture.digests import ROW_BYTES, digest_of, digests_of
 from distroml.runtime.training import torch_compat
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
@@ -65,8 +67,8 @@ class TooLittleMemory(Obstructed):
         super().__init__(NoSnapshot.NO_MEMORY(needed=needed, room=room))
 
 
-class NotFinite(DistroMLError):
-    """Some rank has more weights with NaN or infinity than at the snapshot before. All ranks raise it."""
+class Spoiled(DistroMLError):
+    """The weights are no longer sound, as ``Snapshots.soundness`` tells. All ranks raise it."""
 
 
 class Draft(NamedTuple):
@@ -87,6 +89,7 @@ class Draft(NamedTuple):
     with_gradients: Sequence[Tensor]
     defers: bool
     """Whether the digests of the usual slots are left to the background thread."""
+    replicas: Replicas = Replicas()
 
 
 class _Plan(NamedTuple):
@@ -125,8 +128,8 @@ class Snapshots:
         self._pinned: list[Label] = []
         """The snapshots that stay while another process writes them to a state directory."""
         self._released: Label | None = None
-        self._not_finite: int | None = None
-        """How many weights had NaN or infinity at the last snapshot. A mask may have them from the start."""
+        self.soundness = soundness.Soundness()
+        """The verdicts on the weights. The background thread changes them until ``wait`` has returned."""
         self._serial = 0
         self.attempted: Attempt | None = None
         """The snapshot that ``take`` has last begun."""
@@ -305,7 +308,7 @@ class Snapshots:
 
         Raises:
             TooLittleMemory: a node has too little free memory. Nothing was copied, and the previous snapshot stays.
-            NotFinite: the weights have been spoiled, with the same consequences.
+            Spoiled: the weights have been spoiled, with the same consequences.
         """
         self.wait()
         self.copies.preparation.stop()
@@ -420,7 +423,7 @@ class Snapshots:
 
         Raises:
             TooLittleMemory: a node has no room for the plan.
-            NotFinite: the weights have been spoiled.
+            Spoiled: the weights have been spoiled.
             CollectiveBroken: one of the script's own collectives has failed, so its state may be garbage.
         """
         # The digests have arrived, so all earlier collectives have ended. An abort ends one without a result.
@@ -428,7 +431,7 @@ class Snapshots:
             raise CollectiveBroken(f"NCCL error in a process group of the script: {error}")
         held = self._arena.held
         usual = {slot for slot in self._usual or () if digests[slot] != LEFT_OUT}
-        outline = draft.outline(_unsorted(digests, draft.order))
+        outline = draft.outline(captured := _unsorted(digests, draft.order))
         (outline_digest,) = digests_of([torch.frombuffer(outline, dtype=torch.uint8)])
         slots = {
             digests[slot]: slot
@@ -462,14 +465,14 @@ class Snapshots:
         if self._usual is not None:
             self._usual |= missed
         shortage = self._peers.team.ask(needed, _shortage)
-        not_finite = self.copies.not_finite()
-        is_spoiled = self._not_finite is not None and not_finite > self._not_finite
-        is_missed, is_spoiled, shortage, piece_count = self._peers.agree(
-            (bool(missed), is_spoiled, shortage, len(own.pieces)), _verdict
+        reading = soundness.reading_of(
+            self._rank_info.rank, self.copies.not_finite(), captured, draft.replicas
         )
-        if is_spoiled:
-            raise NotFinite("Its weights are no longer finite.")
-        self._not_finite = not_finite
+        is_missed, reading, shortage, piece_count = self._peers.agree(
+            (bool(missed), reading, shortage, len(own.pieces)), _verdict
+        )
+        if not self.soundness.accepts(draft.step, reading):
+            raise Spoiled("Its weights are spoiled.")
         if shortage:
             raise TooLittleMemory(*shortage)
         label = self._new_label(draft.step, piece_count)
@@ -524,7 +527,7 @@ class Snapshots:
         if draft.gradients and self._drops.have_come():
             digests = [LEFT_OUT if at in draft.gradients else one for at, one in enumerate(digests)]
         # The next snapshot reports the problem, if it lasts.
-        with suppress(TooLittleMemory, NotFinite):
+        with suppress(TooLittleMemory, Spoiled):
             plan = self._plan(draft, digests, copied)
         self.has_failed = plan is None
         return None if plan is None else self._finish(plan)
@@ -645,7 +648,7 @@ def _room_bytes() -> int:
 
 
 def _verdict(
-    verdicts: list[tuple[bool, bool, tuple[int, ...], int]],
-) -> tuple[bool, bool, tuple[int, ...], int]:
-    misses, spoiled, shortages, piece_counts = zip(*verdicts, strict=True)
-    return any(misses), any(spoiled), max(shortages), sum(piece_counts)
+    verdicts: list[tuple[bool, Reading, tuple[int, ...], int]],
+) -> tuple[bool, Reading, tuple[int, ...], int]:
+    misses, readings, shortages, piece_counts = zip(*verdicts, strict=True)
+    return any(misses), soundness.merged(readings), max(shortages), sum(piece_counts)

@@ -16,7 +16,13 @@ from typing import Any, Final, NoReturn, TypeVar
 import torch
 
 from distroml.errors import DistroMLError
-from distroml.model.jobs.evidence.sentences import GIVES_WAY, REFUSES, SHOWS_FILES, STARTS_AGAIN
+from distroml.model.jobs.evidence.sentences import (
+    GIVES_WAY,
+    GOES_BACK,
+    REFUSES,
+    SHOWS_FILES,
+    STARTS_AGAIN,
+)
 from distroml.model.layout.obstacles import NoSnapshot, NotResumed, Obstacle
 from distroml.model.reports import MISCONFIGURED_EXIT
 from distroml.runtime.checkpoint.kept.format import State as KeptState
@@ -40,12 +46,13 @@ from distroml.runtime.script.inside.restore.rollback.network.peers import Meetin
 from distroml.runtime.script.inside.restore.rollback.pace import Pace, interval_in_environment
 from distroml.runtime.script.inside.restore.rollback.plans import Label, RankInfo
 from distroml.runtime.script.inside.restore.rollback.snapshots import (
-    NotFinite,
     Snapshots,
+    Spoiled,
     TooLittleMemory,
 )
 from distroml.runtime.script.inside.restore.rollback.staging.preparation import WORTH_BYTES
 from distroml.runtime.script.inside.restore.rollback.verification.records import Records
+from distroml.runtime.script.inside.restore.rollback.verification.repeats import Repeats
 from distroml.runtime.script.inside.restore.rollback.verification.verifier import Verifier
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 
@@ -194,6 +201,11 @@ class Training:
         """The group for the script's own thread, because another thread may be using the snapshots' group."""
         records = Records(directory, rank_info, self._snapshots.network)
         self.verifier = Verifier(records, self._peers, self.say)
+        self._repeats = Repeats(
+            self._peers, self._snapshots.soundness, self.notes, is_allowed=rank_info.may_repeat
+        )
+        self._is_spoiled = False
+        """Whether the last attempt at a snapshot was refused for its weights, which all ranks then know."""
         self._background = BackgroundSaves(log.rank().is_saving_in_background)
         recorder = log.rank().undo_log(rank_info.generation)
         self._files = None if recorder is None else Files(recorder, self.agree)
@@ -271,7 +283,7 @@ class Training:
             if not timeouts.are_applied():
                 raise
             self._has_given_up = True
-            self.verifier.end()
+            self._end_checks()
             self._snapshots.network.links.abort(str(error))
             if self._snapshots.network.has_timed_out:
                 report(NoSnapshot.LATE_RANK())
@@ -313,8 +325,7 @@ class Training:
             self._go_without(obstacle)
         elif self.label is None:
             self._go_on_from_files()
-        self.write_notes()
-        self.verifier.recover(self._snapshots.complete, is_kept=self.is_from_store)
+        self._recover_checks(known)
         if self.label is not None:
             self._find_edit(self.label.step)
             if self.label.step > last:
@@ -359,6 +370,7 @@ class Training:
         self._review.close()
         self.label = None
         self.notes.attempts, self.notes.resumed_step, self.notes.is_from_store = 0, None, False
+        self._repeats.inherit(self.notes, has_snapshot=False)
         self.write_notes()
         self._go_without(obstacle)
 
@@ -403,6 +415,7 @@ class Training:
         self._snapshots.network.is_dispensable = True
         if self._keeping is not None:
             self._keeping.begin()
+        self._repeats.begin_step()
         return self._step
 
     def after(self, completed: int, position: object = None, *, is_due: bool = False) -> None:
@@ -415,17 +428,20 @@ class Training:
         if self._has_given_up:
             return
         self.verifier.end_step(completed, self._state)
-        if not self._is_settled(position) and (is_due or completed >= self._pace.due_step):
+        if self._repeats.is_under_way:
+            self._judge_repeated_step(position)
+        elif not self._is_settled(position) and (is_due or completed >= self._pace.due_step):
             with self.unless_late():
                 if is_due or self._pace.is_set or (self._is_idle() and self._has_memory()):
                     self._snapshot(position, may_await_step=not is_due)
+                    self._go_back_if_spoiled(is_urgent=is_due)
         self.verifier.weigh(self._state)
         self.verifier.is_nearly_due = completed + stride >= self._pace.due_step
 
     def between_steps(self, position: object, *, is_due: bool = False) -> None:
         """Take a snapshot after an evaluation or a save, if that has taken long enough to be worth one."""
         self.count(self._step)
-        if self._has_given_up or self._is_settled(position):
+        if self._has_given_up or self._is_settled(position) or self._repeats.is_under_way:
             return
         with self.unless_late():
             pace = self._pace
@@ -433,12 +449,15 @@ class Training:
             is_worth = (is_worth or pace.is_strict) and not self._background.hold_back()
             if is_due or (pace.every == 1 if pace.is_set else self._peers.agree(is_worth, all)):
                 self._snapshot(position)
+                self._go_back_if_spoiled(is_urgent=is_due)
 
     def miss(self, completed: int, obstacle: Obstacle) -> None:
         """Report a step after which no snapshot can be taken, and why."""
         self.count(completed)
         report(obstacle)
         self._note_outdated(is_outdated=True)
+        self._repeats.announce(is_judging=False)
+        self._repeats.begin_step()
 
     def count(self, completed: int) -> None:
         """Report a step without taking a snapshot."""
@@ -454,7 +473,7 @@ class Training:
     def end(self) -> None:
         """Take no more snapshots. The last one stays, for a failure in the rest of the script."""
         self._remove_hooks()
-        self.verifier.end()
+        self._end_checks()
         if self._files:
             self._files.end()
         self._reports.ended()
@@ -467,7 +486,7 @@ class Training:
         self.refuse_if_edited(str(obstacle or ""))
         self._review.close()
         self._has_given_up = True
-        self.verifier.end()
+        self._end_checks()
         self.distrust()  # other ranks may still hold a whole snapshot
         self._await_mirror()
         self._snapshots.clear()
@@ -491,7 +510,7 @@ class Training:
         """Disconnect, so that the process can ``begin`` again with other ranks. The snapshots stay in the arenas."""
         _begun.remove(self)
         self._remove_hooks()
-        self.verifier.end()
+        self._end_checks()
         self._snapshots.close()
         if self._keeping is not None:
             self._keeping.close()
@@ -524,6 +543,56 @@ class Training:
         is_first = self.rank_info.rank == self._snapshots.network.team[0]
         found = self._peers.agree(notes.read(self._directory) if is_first else [], notes.newest)
         return notes.merged(found, label.generation if label else 0)
+
+    def _recover_checks(self, known: notes.Notes) -> None:
+        """Continue the lost processes' checks of the selected snapshot, if any, and write the notes."""
+        self._repeats.inherit(known, has_snapshot=self.label is not None)
+        if self.is_from_store:  # the notes are about another snapshot
+            self._snapshots.soundness.baseline = None
+        self.write_notes()
+        is_spoiled = self._repeats.is_under_way
+        complete = self._snapshots.complete
+        self.verifier.recover(complete, is_kept=self.is_from_store, is_spoiled=is_spoiled)
+
+    def _end_checks(self) -> None:
+        self.verifier.end()
+        self._repeats.end()
+        self._repeats.announce(is_judging=False)
+
+    def _go_back_if_spoiled(self, *, is_urgent: bool) -> None:
+        """End all ranks, so that they repeat the steps since their snapshot, if the script has not mended its weights.
+
+        Args:
+            is_urgent: whether the script is about to save them or to end, so that it gets no time for that.
+        """
+        if not self._is_spoiled:
+            return
+        if (good := self._snapshots.complete) is None:
+            self._repeats.rule_out()
+        elif not is_urgent and self._step < (due_step := self._repeats.due_step()):
+            self._pace.due_step = min(self._pace.due_step, due_step)
+        elif self._repeats.begin(good.step, self._state):
+            self.notes.is_outdated = self.is_from_store = False  # the snapshot must stay, and serve
+            self.write_notes()
+            self._exit(self._peers.barrier, GOES_BACK, keeps_files=True)
+
+    def _judge_repeated_step(self, position: object) -> None:
+        """Take a snapshot after each repeated step, which finds the step of a fault and the last sound state."""
+        with self.unless_late():
+            if not self._is_settled(position):
+                self._snapshot_for_sure(position)
+            self._snapshots.wait()
+            good = self._snapshots.complete
+            outcome = good and self._repeats.conclude(
+                good.step, self._state, is_kept=self.keeps_state
+            )
+            if not outcome:
+                self._repeats.begin_step()
+                return
+            self.write_notes()
+            self._repeats.announce(is_judging=True)
+            if outcome.again and self._keeping is not None:
+                self._keeping.have_written()
 
     def _why_suspect(self, known: notes.Notes, loader: Loader | None) -> Obstacle | None:
         """Return why the snapshot that the last start selected must give way, with all later ones, if it must."""
@@ -727,6 +796,7 @@ class Training:
         # A snapshot makes many short-lived objects, for which the collector would walk all imports.
         with without_collections():
             is_taken = self._take(position, may_await_step=may_await_step)
+        self._note_soundness(is_judging=is_taken or self._is_spoiled)
         if not is_taken:
             snapshots.copies.preparation.give_back()
         elif taken := snapshots.attempted:
@@ -749,23 +819,33 @@ class Training:
             self._reports.snapshot_taken(pace, self.rereading_s)
         pace.count_from(self._step)
 
+    def _note_soundness(self, *, is_judging: bool) -> None:
+        self._repeats.announce(is_judging=is_judging)
+        if self.notes.baseline != (baseline := self._snapshots.soundness.baseline):
+            self.notes.baseline = baseline
+            self.write_notes()
+
     def _take(self, position: object, *, may_await_step: bool) -> bool:
         """Take a snapshot if all ranks can, and report this rank's reason if not."""
         draft, obstacle, files = None, None, self._files and self._files.capture()
+        self._is_spoiled = False
         try:
             place = position() if callable(position) else position
             captured = self._state.capture((place, files, self._review.digests()))
             captured = self._review.added_to(self.verifier.sharing(captured))
             may_defer = may_await_step and not self._pace.has_each_step
             draft = self._snapshots.draft(self._step, captured, may_defer=may_defer)
+            draft = draft._replace(replicas=self._repeats.replicas_among(captured, self._state))
         except Exception as error:  # the script's own state_dict may raise anything
             obstacle = NoSnapshot.NOT_COPIED(error=error)
         try:
             # An incomplete snapshot would change the result. The previous one is still valid.
             draft = None if self._reports.is_at_risk() else draft
             is_taken = self._snapshots.take(draft, may_await_step=may_await_step)
-        except NotFinite:
-            self._reports.report(NoSnapshot.NOT_FINITE())
+        except Spoiled:
+            self._is_spoiled = True
+            if not self._repeats.is_open:
+                self._reports.report(NoSnapshot.NOT_FINITE())
             return False
         except TooLittleMemory as error:
             if not self._pace.retry_steps:  # once, although the figures change

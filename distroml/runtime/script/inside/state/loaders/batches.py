@@ -76,6 +76,8 @@ class Batches(ABC):
         """Which of several loaders with that name it is."""
         self.ahead = 0
         """The maximum number of batches that the framework has prefetched at a step boundary."""
+        self.prefetched = 0
+        """The number of fetched batches that are known to wait for the next step, while a pass is under way."""
         self._workers: int = vars(loader).get("num_workers") or 0
         self._is_persistent = has_persistent_workers(loader)
         self._wrapped: weakref.WeakValueDictionary[int, object] = weakref.WeakValueDictionary()
@@ -95,6 +97,17 @@ class Batches(ABC):
     def rereading_s(self) -> float:
         """An estimate of how long ``restore`` would load batches to reach the present position."""
         return self.progress.loading_s
+
+    @property
+    def position(self) -> tuple[int, int]:
+        """The number of the latest pass, and how many of its batches have reached a step."""
+        progress = self.progress
+        held = 0 if progress.has_ended else self.prefetched
+        return progress.number, max(0, progress.count - held)
+
+    def samples_of(self, at: int) -> tuple[int, tuple[str, ...]]:
+        """Return the size and the first indices of a recent batch of this pass, counted from 0, as far as they are known."""
+        return 0, ()
 
     @property
     def _witness(self) -> witness.Witness | None:

@@ -13,6 +13,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from distroml.model.jobs.evidence.repeats import MAX_INDICES
 from distroml.model.layout.obstacles import NoSnapshot, NotResumed, Obstacle
 from distroml.runtime.script.inside.patching import replaced
 from distroml.runtime.script.inside.state.loaders import checksums
@@ -25,6 +26,9 @@ from distroml.runtime.training.torch_compat import INDEX_SAMPLER, LOADER_ITERATO
 
 MAX_UNREAD = 256
 """The limit on the unused batches of one loader worker, accumulated over passes that ended early."""
+MAX_DRAWN = 256
+"""The number of batches whose indices are kept. That covers a step's accumulation and what loader workers prefetch."""
+MAX_INDEX_CHARACTERS = 12
 
 _END: Any = object()
 
@@ -74,6 +78,8 @@ class IndexedBatches(Batches):
         self._loading = _Loading([WorkerState()] * self._workers)
         self._sent: deque[Any] = deque()
         """The indices sent to workers whose batches the script has not received yet."""
+        self._drawn: deque[tuple[int, Any]] = deque(maxlen=MAX_DRAWN)
+        """The indices of the latest batches, each after its place in the pass."""
         self._replaying: _Replay | None = None
         self._before: Values = {}
         self.is_opening = False
@@ -90,10 +96,18 @@ class IndexedBatches(Batches):
         """Whether a replay must give the batch that is being fetched again, and not only advance the sampler."""
         return bool(self.ahead) or (self._witness is not None and self._witness.is_watching)
 
+    def samples_of(self, at: int) -> tuple[int, tuple[str, ...]]:
+        if (batch := dict(self._drawn).get(at)) is None:
+            return 0, ()
+        indices = batch if type(batch) is tuple else (batch,)
+        names = (str(index)[:MAX_INDEX_CHARACTERS] for index in indices[:MAX_INDICES])
+        return len(indices), tuple(name.encode("ascii", "replace").decode() for name in names)
+
     def tasks(self, indices: Iterator[Any]) -> Iterator[Any]:
         """Yield the indices of each batch of a pass, recording or restoring the sampler's RNG states and variables."""
         self.progress.checksum = 0
         self._sent.clear()
+        self._drawn.clear()
         if self._replaying is not None:
             yield from self._replaying.first_tasks
         for moment in itertools.count():
@@ -106,6 +120,7 @@ class IndexedBatches(Batches):
             if batch is _END:
                 return
             self.progress.checksum = checksums.extend(self.progress.checksum, batch)
+            self._drawn.append((moment, tuple(batch) if type(batch) is list else batch))
             if replay is not None and moment < replay.skip:
                 continue
             if self._workers:

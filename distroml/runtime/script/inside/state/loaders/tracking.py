@@ -98,7 +98,13 @@ def track(loader: Any, name: str, ahead: int = 0) -> Batches:
             batches = tracker_type(inner, name, _patch_iter(cast(Any, type(inner))))
         _tracked[id(inner)] = batches
     batches.name, batches.ahead = name, max(ahead, batches.ahead)
+    batches.prefetched = max(ahead, batches.prefetched)
     return batches
+
+
+def of_training() -> list[Batches]:
+    """Return the trackers of the loaders that the script trains on."""
+    return [batches for batches in list(_tracked.values()) if batches.name == "training"]
 
 
 def rewind_all() -> None:

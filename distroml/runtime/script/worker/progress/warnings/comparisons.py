@@ -21,7 +21,7 @@ class ComparisonEvidence:
         self._series: dict[int, Series] = {}
         self._starts = 0
         self._found = Comparisons()
-        self._looked_s = 0.0
+        self._looked_s, self._has_unjudged_look = 0.0, False
         self._reports: dict[bool, Comparisons] = {}
 
     def apply(self, message: pipe.Comparison, now_s: float) -> None:
@@ -42,13 +42,25 @@ class ComparisonEvidence:
             case pipe.Looked(key=key, look=look) if series := self._series.get(key):
                 looks = (*series.looks, look)[:MAX_LOOKS]
                 self._series[key] = replace(series, looks=looks, marks=message.marks)
-                self._looked_s = now_s
+                self._looked_s, self._has_unjudged_look = now_s, True
             case pipe.Skipping(skips=skips):
                 self._found = replace(self._found, skips=skips)
             case pipe.RepeatsOrder(same_order=same_order):
                 self._found = replace(self._found, same_order=same_order)
             case pipe.Rounds(rounding=rounding):
                 self._found = replace(self._found, rounding=rounding)
+            case pipe.Repeatable(step=step):
+                self._found = replace(self._found, repeatable_after=step)
+                if self._has_unjudged_look:  # a warning may have waited for this
+                    self._looked_s, self._has_unjudged_look = now_s, False
+            case pipe.Repeats(repeat=repeat):
+                self._found = replace(self._found, repeat=repeat)
+
+    @property
+    def goes_back_to(self) -> int | None:
+        """The step from which the script is to repeat, if it has ended for that."""
+        repeat = self._found.repeat
+        return repeat.first.good_step if repeat and not repeat.is_over else None
 
     def report(self, now_s: float, *, has_ended: bool) -> Comparisons | None:
         """Return the report for the coordinator, or None if there is nothing to report."""

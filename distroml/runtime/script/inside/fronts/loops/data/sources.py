@@ -117,6 +117,7 @@ class Source:
         elif taken != self._rate and not self.tracker.progress.has_ended:
             self.is_steady &= self._items == 2 and 0 < taken <= self._held
             self._rate = taken
+            self.tracker.prefetched = self._held - taken if self.is_steady else 0
         if self.is_steady and (self._saved is None or self._saved.now is None):
             self._probe(array)
 

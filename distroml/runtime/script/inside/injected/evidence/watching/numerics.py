@@ -77,6 +77,11 @@ class Numerics:
         return self._weights_step is not None
 
     @property
+    def first_bad_step(self) -> int | None:
+        """The step with which the present series of bad losses began."""
+        return first[0] if (first := self._first or self._unapplied) else None
+
+    @property
     def is_clear(self) -> bool:
         """Whether no bad loss or weight awaits a verdict, so that further finite losses cannot change the finding."""
         is_bad = self._first or self._applied or self._unapplied or self._nans

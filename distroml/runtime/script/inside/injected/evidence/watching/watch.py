@@ -112,6 +112,7 @@ class Watch:
         """Returns whether the script's steps are being discarded, so that their numbers mean nothing."""
         self.ring: Callable[[], object] = bool
         """Has the worker read the messages now."""
+        self.on_backward: Callable[[Any], None] | None = None
         self._running_pass = torch._C._current_graph_task_id
         self._is_compiling = torch.compiler.is_compiling
         self._tracers = (
@@ -196,6 +197,8 @@ class Watch:
         ):
             return gradients
         self.act(self._note_loss, roots)
+        if self.on_backward is not None:
+            self.act(self.on_backward, roots)
         if _thread.get_ident() == self._trainer and type(gradients) is tuple and stopwatch.start():
             return stopwatch.tuple_type(gradients)
         return gradients
@@ -214,6 +217,11 @@ class Watch:
     def saves(self) -> None:
         """Look at the weights that the script saves, since they may be gone by the time it exits."""
         self.act(self._look_before_save)
+
+    def first_bad_loss(self) -> int | None:
+        """Return the step since which the loss has not been finite, if there is one. It waits briefly for the GPU."""
+        self.act(self._reader.finish)
+        return self._numerics.first_bad_step
 
     def ends(self) -> None:
         if self._pid:

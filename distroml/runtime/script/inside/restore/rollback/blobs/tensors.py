@@ -59,6 +59,8 @@ class Captured(NamedTuple):
     """The indices of the gradients, if the manifest can do without them. It does if their digests are ``LEFT_OUT``."""
     with_gradients: Sequence[Tensor] = ()
     """The parameters that have those."""
+    parameters: Sequence[Tensor] = ()
+    """The script's own objects, of which the leading ``tensors`` are this rank's part."""
 
 
 class _Outline(NamedTuple):
@@ -232,7 +234,8 @@ class State:
         if len(owners) != len(indices) or not apart.repeated.isdisjoint(indices):
             indices, owners = range(0), []  # some other part of the state has one of them
         encode = partial(_encoded, outline, table, sources, count)
-        return Captured(apart.tensors, len(state.parameters), frozen, encode, indices, owners)
+        own = [*state.parameters.values()]
+        return Captured(apart.tensors, len(own), frozen, encode, indices, owners, own)
 
     @_on_own_device
     def restore(self, digest: Digest, find: _Find, copy: pickling.Copy = Tensor.copy_) -> None:

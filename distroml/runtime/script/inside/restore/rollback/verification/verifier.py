@@ -149,10 +149,10 @@ class Verifier:
         subject, comparison = Subject("weights", "", completed), self._comparison
         self._counts.clear()
         if self._snapshot is not None and completed > self._snapshot.step:
-            self._unweighed = (self._snapshot, subject) if _has_exact_kernels() else None
+            self._unweighed = (self._snapshot, subject) if has_exact_kernels() else None
             self._snapshot = None
         if comparison is not None and completed > comparison.step:
-            if comparison.awaits(subject) and _has_exact_kernels():
+            if comparison.awaits(subject) and has_exact_kernels():
                 with self._charged():
                     self._compare(subject, self._of_weights(state))
             comparison.is_in_next_step = False
@@ -197,20 +197,26 @@ class Verifier:
 
     # --- after a restart ---
 
-    def recover(self, snapshot: Attempt | None, *, is_kept: bool = False) -> None:
-        """Fetch the lost process's digests for the snapshot to resume from. All ranks call it."""
+    def recover(
+        self, snapshot: Attempt | None, *, is_kept: bool = False, is_spoiled: bool = False
+    ) -> None:
+        """Fetch the lost process's digests for the snapshot to resume from. All ranks call it.
+
+        Args:
+            is_spoiled: whether the ranks have gone back for their weights, which should now come out differently.
+        """
         record = self._records.recover(snapshot, self._peers)
-        if snapshot is not None and accelerator_in_use():
-            record = self._without_garbage(record)
+        if snapshot is not None and (is_spoiled or accelerator_in_use()):
+            record = self._without_garbage(record, is_spoiled=is_spoiled)
         self._comparison = snapshot and _Comparison(snapshot.step, record, is_kept)
 
-    def _without_garbage(self, record: Record | None) -> Record | None:
+    def _without_garbage(self, record: Record | None, *, is_spoiled: bool) -> Record | None:
         """Leave out the weights unless all ranks have recorded theirs.
 
         An aborted collective gives its partners garbage without an error. Only the rank that aborts knows, and records nothing.
         """
         is_complete = record is None or any(subject.kind == "weights" for subject in record)
-        if self._peers.agree(is_complete, all) or record is None:
+        if self._peers.agree(is_complete and not is_spoiled, all) or record is None:
             return record
         return {subject: found for subject, found in record.items() if subject.kind != "weights"}
 
@@ -264,7 +270,7 @@ class Verifier:
         if difference := verdicts.first_difference(comparison.verdict):
             log.rank().tell_drill("differs", difference)
         if comparison.verdict.findings or not comparison.is_kept:
-            count, is_exact = len(self._peers.ranks), _has_exact_kernels()
+            count, is_exact = len(self._peers.ranks), has_exact_kernels()
             self._say(verdicts.line(comparison.verdict, comparison.step, count, is_exact=is_exact))
 
     def _compare(self, subject: Subject, taken: _Taken) -> None:
@@ -294,7 +300,7 @@ class Verifier:
         self._host_s += time.monotonic() - began_s
 
 
-def _has_exact_kernels() -> bool:
+def has_exact_kernels() -> bool:
     """Return whether a step gives the same bits each time. A GPU counts even if the weights are offloaded."""
     return (
         not accelerator_in_use() or torch.get_deterministic_debug_mode() == _REJECTS_NONDETERMINISM

@@ -50,8 +50,7 @@ class Rejoined(Training):
         self.notes.decisions = known.decisions
         if self._keeping is not None:
             self._announce_start(self._keeping)
-        self.write_notes()
-        self.verifier.recover(self._snapshots.complete)
+        self._recover_checks(known)
         self._find_edit(label.step)
         if self._review.edit is not None:
             restart(NotWarm.SCRIPT_EDITED())

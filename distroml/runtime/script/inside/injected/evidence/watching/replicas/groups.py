@@ -107,6 +107,33 @@ def groups_of(optimizer: Any, number: int, wrappers: Wrappers) -> list[Group]:
     return list(groups.values())
 
 
+def summed_among(
+    parameters: dict[int, Any], wrappers: Wrappers
+) -> tuple[dict[Ranks, list[int]], bool]:
+    """Return the keys of DDP's and HSDP's replicas by their ranks, and whether DDP has summed in its last pass.
+
+    Tensor parallelism has replicas too, but each rank computes their gradients by itself, and may round differently.
+    """
+    dtensor = getattr(sys.modules.get("torch.distributed.tensor"), "DTensor", None)
+    replicas, has_summed = wrappers.replicas(), True
+    keys: dict[Ranks, list[int]] = {}
+    meshes: dict[int, Ranks] = {}
+    for key, parameter in parameters.items():
+        wrapper, ranks, _ = replicas.get(id(parameter), (None, (), None))
+        if wrapper is not None:
+            has_summed = has_summed and bool(wrapper.require_forward_param_sync)
+        elif type(parameter) is dtensor and _is_hybrid(parameter.placements):
+            mesh = parameter.device_mesh
+            ranks = meshes[id(mesh)] = meshes.get(id(mesh)) or along(mesh, [0])
+        if len(ranks) > 1 and parameter.requires_grad:
+            keys.setdefault(ranks, []).append(key)
+    return keys, has_summed
+
+
+def _is_hybrid(placements: Any) -> bool:
+    return len(placements) > 1 and placements[0].is_replicate() and not placements[1].is_replicate()
+
+
 def _places(mesh: Any, placements: Any) -> list[tuple[Ranks, bool]]:
     """Return the ranks with a replica of this rank's part of a tensor, and those with any part of it."""
     replicated = [at for at, placement in enumerate(placements) if placement.is_replicate()]

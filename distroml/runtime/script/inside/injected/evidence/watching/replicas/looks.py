@@ -85,6 +85,8 @@ class Looks:
         self._passes: weakref.WeakKeyDictionary[Any, _Passes] = weakref.WeakKeyDictionary()
         self._inputs: dict[Ranks, list[tuple[list[object], list[Any]]] | None] = {}
         self._line_of_pass = ""
+        self._is_summing = True
+        """Whether no look has found a step whose passes were kept from summing."""
 
     def begin(self) -> None:
         """Start over, at a step at which all ranks do so."""
@@ -116,6 +118,13 @@ class Looks:
             self.wants_passes = track.step + 1 >= track.due_step
         if self.reader.queue:
             self._act(self.reader.poll)
+
+    def summed_replicas(self, parameters: dict[int, Any]) -> tuple[dict[Ranks, list[int]], bool]:
+        """Implement ``Rank.summed_replicas``."""
+        if not groups.is_rank_of_job():
+            return {}, False
+        keys, has_summed = groups.summed_among(parameters, self.wrappers)
+        return keys, has_summed and self._is_summing
 
     def note_pass_of_ddp(self, wrapper: Any, arguments: object) -> None:
         if self._torch.is_grad_enabled():
@@ -194,6 +203,7 @@ class Looks:
 
     def _look_at(self, key: int, group: Group, optimizer: Any, track: _Track) -> None:
         step, rate, route = track.step, self._rate(optimizer), self._route(group, track)
+        self._is_summing &= route == "wrapper"
         parameters = group.parameters if group.are_replicas and REPLICAS.is_on else []
         gradients = [parameter.grad for parameter in parameters]
         tensors = dict(enumerate(map(self._plain, [*parameters, *gradients])))
