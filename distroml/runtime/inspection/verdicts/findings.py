@@ -28,8 +28,8 @@ _WHY: Final = {
     ),
     Why.NOT_SUMMED: (
         "their gradients differ at the update",
-        "Look for parameters that were unfrozen after the model was wrapped, or that get a gradient outside of its "
-        "forward pass, and for code that changes the gradients of one rank alone.",
+        "Look for parameters that were unfrozen or moved to another device after the model was wrapped, or that get a "
+        "gradient outside of its forward pass, and for code that changes the gradients of one rank alone.",
     ),
     Why.OPTIMIZER_STEP: (
         "their optimizers began at different steps",
