@@ -60,7 +60,7 @@ export async function findMatch(
   signal: AbortSignal,
 ): Promise<Line | undefined> {
   const isForward = direction === "forward";
-  for (let place: Query = line ? { line } : { at }; ; ) {
+  for (let place: Query = line ? { line } : { at }; ;) {
     const page = await readPage(jobId, { ...filter, ...place, direction, limit: isForward ? 2 : 1 }, signal);
     const found = page.lines.find((one) => one.id !== line);
     if (found || !page.more) return found;

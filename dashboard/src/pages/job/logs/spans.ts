@@ -65,7 +65,7 @@ function marked(spans: Span[], { text, matchCase }: Search): Span[] {
   const pieces: Span[] = [];
   let [at, passed] = [0, 0];
   for (const span of spans) {
-    for (const end = at + span.text.length; at < end; ) {
+    for (const end = at + span.text.length; at < end;) {
       while ((edges[passed] ?? Infinity) <= at) passed++;
       const next = Math.min(end, edges[passed] ?? end);
       pieces.push({ ...span, text: whole.slice(at, next), isMatch: passed % 2 === 1 });

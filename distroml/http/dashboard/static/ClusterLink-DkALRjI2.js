@@ -1,0 +1,1 @@
+import{At as e,mt as t,sn as n}from"./common-D7aj6W0r.js";function r({job:r,...i}){return e(r)?t(n,{...i}):t(`span`,{className:i.className,children:i.children})}export{r as t};

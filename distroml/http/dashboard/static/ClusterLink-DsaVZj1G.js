@@ -1,1 +1,0 @@
-import{At as e,mt as t,sn as n}from"./common-WOHHu78l.js";function r({job:r,...i}){return e(r)?t(n,{...i}):t(`span`,{className:i.className,children:i.children})}export{r as t};

@@ -1,0 +1,1 @@
+import{mt as e}from"./common-D7aj6W0r.js";function t({children:t}){return e(`div`,{className:`small soft`,children:t})}export{t};

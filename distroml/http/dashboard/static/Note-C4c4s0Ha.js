@@ -1,1 +1,0 @@
-import{mt as e}from"./common-WOHHu78l.js";function t({children:t}){return e(`div`,{className:`small soft`,children:t})}export{t};

@@ -1,0 +1,1 @@
+import{mt as e}from"./common-D7aj6W0r.js";function t({text:t}){return t.split(/'(distroml [^']+)'/).map((e,t)=>({part:e,place:t})).map(({part:t,place:n})=>n%2?e(`code`,{children:t},n):t)}export{t};

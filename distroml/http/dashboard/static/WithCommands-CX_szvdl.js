@@ -1,1 +1,0 @@
-import{mt as e}from"./common-WOHHu78l.js";function t({text:t}){return t.split(/'(distroml [^']+)'/).map((e,t)=>({part:e,place:t})).map(({part:t,place:n})=>n%2?e(`code`,{children:t},n):t)}export{t};
