@@ -1,5 +1,5 @@
 # The two commands that a fresh machine needs are `make demo` and `make test`; each makes its own environment first.
-# Needed before: Python 3.11 or newer with pip, and a package index that pip can reach.
+# Needed before: Python 3.14 with pip, and a package index that pip can reach.
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
@@ -7,16 +7,9 @@
 .PHONY: ci record test test-quick test-integration test-dashboard test-frameworks test-namespaces test-gpus test-slow test-area known-area test-all test-deploy test-chaos
 .PHONY: test-packages build-packages extras cuda deploy-tools network-tools chromium compiler stacks etcd kubernetes-tools container-tools cloud-tools
 
-# pyenv builds Python without optimizations, which makes everything a fifth slower. The system's Python is then used in its
-# place, if that has the same version, can make environments, and has the headers that torch.compile needs.
-SYSTEM_PYTHON := /usr/bin/python3
-IS_COMPLETE := import ensurepip, os, sys, sysconfig; os.stat(sysconfig.get_path("include") + "/Python.h")
-# Looking takes half a second, so it is done at the first use, and once.
-PYTHON ?= $(eval PYTHON := $(BEST_PYTHON))$(PYTHON)
-BEST_PYTHON = $(shell version=$$(python3 -c 'import sys; print(sys.version_info[:2])' 2>/dev/null) \
-  && ! python3 -m sysconfig | grep -e --enable-optimizations >/dev/null \
-  && $(SYSTEM_PYTHON) -c '$(IS_COMPLETE); assert str(sys.version_info[:2]) == sys.argv[1]' "$$version" 2>/dev/null \
-  && echo $(SYSTEM_PYTHON) || echo python3)
+# TensorFlow has no build for a later Python, and neither has the pinned torch.
+PYTHON_VERSION := $(shell cat .python-version)
+PYTHON ?= python$(PYTHON_VERSION)
 VENV ?= .venv
 ARGS ?=
 # cpu, cu126, cu130, rocm or the URL of an index. Without it, a torch that is there stays, and a new one is pip's default.
@@ -38,7 +31,7 @@ NETWORK_TOOLS := iproute2 nftables $(if $(wildcard /run/systemd/system),,nginx-l
 CONTAINER_TOOLS := aardvark-dns buildah catatonit curl iptables mmdebstrap netavark podman runc
 CLOUD_TOOLS := terraform=1.15 tflint=0.62 $(addprefix terraform-provider-,aws=6.46 azurerm=4.74 google=7.33 random=3.9 tls=4.3)
 # Without their own requirements: the environment has the others, and torchtitan asks for what only GPUs need.
-SHARDING_PACKAGES := deepspeed==0.20.4 torchtitan==0.2.2 docstring_parser==0.18.0 einops==0.8.2 hjson==3.1.0 msgpack==1.2.4 pillow==13.0.0 py-cpuinfo==9.0.0 typeguard==4.7.0 tyro==1.0.17
+SHARDING_PACKAGES := deepspeed==0.20.4 torchtitan==0.2.2 docstring_parser==0.18.0 einops==0.8.2 hjson==3.1.0 msgpack==1.2.4 pillow==13.1.0 py-cpuinfo==9.0.0 typeguard==4.8.0 tyro==1.0.17
 OPTIMIZER_PACKAGES := apollo-torch==1.0.3 galore-torch==1.0 grokadamw==0.1.2 schedulefree==1.4.1 torch-optimi==0.3.3 torchao==0.18.0
 BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
@@ -285,9 +278,9 @@ $(TOOLS_STAMP): tests/deployments/requirements.txt | $(STAMP)
 # the packages' own tests too. As under pip, a file that does not compile is no error: some are for newer Pythons.
 $(STAMP): pyproject.toml constraints.txt $(if $(TORCH_BUILD),always)
 	@command -v $(PYTHON) >/dev/null || { \
-	  echo "There is no '$(PYTHON)' here. Install Python 3.11 or newer, or name one: make PYTHON=python3.12" >&2; exit 1; }
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { \
-	  echo "DistroML needs Python 3.11 or newer; '$(PYTHON)' is $$($(PYTHON) -V). Name another: make PYTHON=python3.12" >&2; exit 1; }
+	  echo "There is no '$(PYTHON)' here. Install Python $(PYTHON_VERSION), or name it: make PYTHON=/path/to/python" >&2; exit 1; }
+	@$(PYTHON) -c 'import sys; sys.exit(not sys.version.startswith("$(PYTHON_VERSION)."))' || { \
+	  echo "The pinned packages need Python $(PYTHON_VERSION); '$(PYTHON)' is $$($(PYTHON) -V). Name another: make PYTHON=/path/to/python" >&2; exit 1; }
 	@$(BIN)/python -m pip --version >/dev/null 2>&1 || { \
 	  echo "Making $(VENV) with $$($(PYTHON) -V) ($$(command -v $(PYTHON))) ..."; \
 	  $(PYTHON) -m venv $(VENV) >/dev/null 2>&1 || { \
@@ -300,13 +293,13 @@ $(STAMP): pyproject.toml constraints.txt $(if $(TORCH_BUILD),always)
 	    exit 1; }; }
 	@echo "Installing the pinned packages into $(VENV) (torch is the large one) ..."
 	@rm -f $@
-	@$(if $(TORCH_BUILD),$(BIN)/python -I distroml/deploy/torch_build.py '$(TORCH_BUILD)' constraints.txt,$(INSTALL) torch==2.13.0)
+	@$(if $(TORCH_BUILD),$(BIN)/python -I distroml/deploy/torch_build.py '$(TORCH_BUILD)' constraints.txt,$(INSTALL) torch)
 	@$(INSTALL) -e '.[data,digits,dev]'
 	@$(BIN)/python -W ignore -m compileall -qq -j 0 -x '/tests?/' $(VENV)/lib distroml || true
 	@touch $@
 
 $(NPM_STAMP): dashboard/package-lock.json
-	@command -v npm >/dev/null || { echo "Building and checking the dashboard needs Node.js 20.19 or newer, with npm." >&2; exit 1; }
+	@command -v npm >/dev/null || { echo "Building and checking the dashboard needs Node.js 26 or newer, with npm." >&2; exit 1; }
 	@echo "Installing the dashboard's packages into $(@D) ..."
 	@npm --loglevel=error --prefix dashboard ci
 

@@ -14,6 +14,7 @@ from pathlib import Path
 
 from msgspec import Struct
 
+from chaos.pidfds import pidfd_open, pidfd_send_signal
 from chaos.scripts import witness
 from distroml.runtime.worker.startup import next_worker
 
@@ -63,13 +64,13 @@ class Process(Struct, frozen=True):
     def signal(self, number: int) -> bool:
         """Send a signal. Return False if the process has exited."""
         try:
-            descriptor = os.pidfd_open(self.pid)
+            descriptor = pidfd_open(self.pid)
         except ProcessLookupError:
             return False
         try:
             if start_time(self.pid) != self.started:
                 return False
-            signal.pidfd_send_signal(descriptor, number)
+            pidfd_send_signal(descriptor, number)
         except ProcessLookupError:
             return False
         finally:

@@ -20,7 +20,7 @@ from tests.compat.versions import unpack
 
 ROOT = Path(__file__).parent.parent
 PINNED = dict(
-    line.split("==")
+    line.partition(";")[0].split("==")
     for line in (ROOT / "constraints.txt").read_text().splitlines()
     if line and not line.startswith("#")
 )
@@ -35,7 +35,7 @@ def test_every_dependency_is_pinned_to_a_public_version() -> None:
     groups = [project["dependencies"], *project["optional-dependencies"].values()]
     pinned = {_name(name) for name in PINNED}
     assert {_name(one) for group in groups for one in group} <= pinned
-    assert PINNED["torch"] == "2.13.0"
+    assert PINNED["torch"] == "2.14.1"
     assert [version for version in PINNED.values() if "+" in version or "/" in version] == []
 
 

@@ -1,7 +1,7 @@
 # A node of DistroML (deploy/image/README.md). From the root of the repository:
 #   docker build -f deploy/image/Dockerfile -t distroml .
 #   docker build -f deploy/image/Dockerfile -t distroml:cuda --build-arg TORCH_BUILD=cu130 .
-ARG BASE_IMAGE=python:3.11-slim
+ARG BASE_IMAGE=python:3.14-slim
 ARG TORCH_BUILD=cpu
 
 FROM ${BASE_IMAGE} AS base

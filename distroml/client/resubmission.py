@@ -125,7 +125,7 @@ def _with_command(document: Json, command: str) -> Json:
         command, document["resources"].get("workers", JobSpec().resources.workers)
     )
     replaced = _LAYOUT if "workers" in fields.get("resources", ()) else ()
-    changed = document | {"script": command}
+    changed: dict[str, Any] = document | {"script": command}
     for section, names in (("resources", replaced), ("env", fields.get("env", ()))):
         if section in changed:
             changed[section] = {

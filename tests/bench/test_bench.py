@@ -18,6 +18,7 @@ from bench import starts
 from bench.processes import Broken, kill_tree, run_to_end, start_cost
 from bench.table import Aim, Report, compare, environment, figure, median, show, write_json
 from bench.workloads import steps_per_s
+from chaos.pidfds import pidfd_open
 from distroml.local_cluster import free_ports
 
 ROW_KEYS = {"quantity", "unit", "ours", "peer_name", "peer", "ratio", "aim", "aim_met", "runs"}
@@ -166,7 +167,7 @@ def test_a_killed_tree_leaves_no_process_behind() -> None:
     )
     with subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE) as parent:
         assert parent.stdout is not None
-        watched = os.pidfd_open(int(parent.stdout.readline()))
+        watched = pidfd_open(int(parent.stdout.readline()))
         try:
             kill_tree(parent.pid)
             ended, _, _ = select.select([watched], [], [], 10.0)

@@ -9,7 +9,7 @@ import aiohttp
 import msgspec
 import pytest
 
-from distroml.http.server.limits import HttpSettings
+from distroml.http.server.limits import MAX_HEADER_BYTES, HttpSettings
 from distroml.model.commands import RegisterNode
 from tests.http.node import WAIT_S, Api, MemoryNode, served
 from tests.http.routes.test_jobs import SPEC
@@ -196,12 +196,12 @@ async def test_bad_input(api: Api, case: tuple[Any, ...]) -> None:
 
 RAW = [
     b"nonsense\r\n\r\n",
-    b"GET /\r\n\r\n",
+    b"GET\r\n\r\n",
     b"FROB / HTTP/1.1\r\nHost: localhost\r\n\r\n",
     b"POST /api/jobs HTTP/1.1\r\nHost: localhost\r\nExpect: miracles\r\n\r\n",
     b"GET / HTTP/9.9\r\n\r\n",
     b"GET / HTTP/1.1\r\nHost localhost\r\n\r\n",
-    b"GET / HTTP/1.1\r\nHost: localhost\r\nX: " + b"a" * 20_000 + b"\r\n\r\n",
+    b"GET / HTTP/1.1\r\nHost: localhost\r\nX: " + b"a" * (MAX_HEADER_BYTES + 1) + b"\r\n\r\n",
     b"GET /" + b"a" * 40_000 + b" HTTP/1.1\r\nHost: localhost\r\n\r\n",
     b"POST /api/jobs HTTP/1.1\r\nHost: localhost\r\nContent-Length: minus\r\n\r\n",
     b"POST /api/jobs HTTP/1.1\r\nHost: localhost\r\nContent-Length: -1\r\n\r\n",

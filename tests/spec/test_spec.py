@@ -105,7 +105,7 @@ def test_what_is_not_an_object_is_refused(body: bytes) -> None:
     ("body", "says"),
     [
         (b"name: x", "YAML and TOML are for 'distroml submit'"),
-        (b'{"seed": 1,\n}', "line 2 column 1 (char 12). Hint: no comma follows"),
+        (b'{"seed": 1,\n}', "line 1 column 11 (char 10). Hint: no comma follows"),
         (b'{"name": "a b"}', "Expected 1 to 63 letters, digits, '.', '_' or '-'"),
         (b'{"seed": "1"}', "Expected `int`, got `str`; '1' was given"),
     ],

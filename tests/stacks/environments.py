@@ -42,7 +42,7 @@ def floors(*extras: str) -> dict[str, str]:
 def pins(*names: str) -> dict[str, str]:
     """Return the versions that constraints.txt gives these packages."""
     lines = (ROOT / "constraints.txt").read_text().lower().replace("_", "-").splitlines()
-    pinned = dict(line.split("==") for line in lines if "==" in line)
+    pinned = dict(line.partition(";")[0].split("==") for line in lines if "==" in line)
     return {name: pinned[name] for name in names}
 
 
@@ -112,7 +112,7 @@ OLDEST = Stack(
 NEWEST = Stack(
     "newest",
     ("python=3.13", "pytorch=2.14.1=cpu*", "numpy"),
-    pins(*floors("data", "digits"), *FRAMEWORKS, *TEST_TOOLS) | {"msgspec": "0.23.0"},
+    pins(*floors("data", "digits"), *FRAMEWORKS, *TEST_TOOLS),
 )
 NEWEST_PYTHON = Stack(
     "newest-python",

@@ -23,6 +23,8 @@ from pathlib import Path
 
 import msgspec
 
+from chaos.pidfds import pidfd_open
+
 CHANNEL = "CHANNEL"
 MAX_REQUEST_BYTES = 128 * 1024
 WORKERS, NODES = "workers", "nodes"
@@ -116,13 +118,7 @@ def _serve(listener: socket.socket) -> tuple[Request, list[int]]:
             return request, descriptors
         for descriptor in descriptors:
             os.close(descriptor)
-        children[selector.register(_pidfd_open(pid), selectors.EVENT_READ).fd] = pid, connection
-
-
-def _pidfd_open(pid: int) -> int:
-    """Make the system call directly, since conda's builds of Python lack ``os.pidfd_open``."""
-    number = 434  # on all architectures
-    return ctypes.CDLL(None).syscall(number, pid, 0)
+        children[selector.register(pidfd_open(pid), selectors.EVENT_READ).fd] = pid, connection
 
 
 def _reap(pid: int, connection: socket.socket) -> None:

@@ -10,6 +10,7 @@ _LINE = re.compile(r"line (\d+)")
 _FENCE = "```"
 _LONGEST = 4096
 """Characters of a line that are examined."""
+_TRAILING_COMMA = "no comma follows the last value"
 _AFTER_NAME = r"(?:[:=\[,]|^)\s*"
 _COMMON_MISTAKES = tuple(
     (frozenset(forms.split()), re.compile(pattern), hint)
@@ -17,7 +18,7 @@ _COMMON_MISTAKES = tuple(
         ("json yaml toml", r"\{\{|\{%|<%", "fill in the template first"),
         ("json yaml", r"\$\{", "write the value itself; variables are not filled in"),
         ("json", r"^\s*(?://|#|/\*)|\s(?://|#|/\*)", "JSON has no comments"),
-        ("json", r",\s*[}\]]", "no comma follows the last value"),
+        ("json", r",\s*[}\]]", _TRAILING_COMMA),
         ("json toml", _AFTER_NAME + r"(?:True|False|TRUE|FALSE)\b", "write true and false in lower case"),
         ("json", _AFTER_NAME + r"(?:None|Null|NULL)\b", "write null in lower case"),
         ("toml", r"=\s*(?:null|None|~)\s*$", "TOML has no null; leave the field out"),
@@ -51,6 +52,10 @@ def cause(text: str, form: str, reason: str) -> str:
     for number in (wrong, wrong - 1):  # a mistake between two lines is reported on the second
         if strange := lookalike(lines[number]):
             return f"{strange[:-1]} (line {number})."
+    if (
+        "trailing comma" in reason
+    ):  # the reason names the comma's line, and the bracket may be on the next
+        return f" Hint: {_TRAILING_COMMA}."
     last, line = lines[wrong - 1].rstrip(), lines[wrong]
     places = [line, last if form == "yaml" else last[-1:] + line.lstrip()]
     for forms, pattern, hint in _COMMON_MISTAKES:

@@ -40,7 +40,7 @@ def parse(text: str, types: Types) -> Any:
     """
 
     class Loader(yaml.SafeLoader):
-        yaml_implicit_resolvers: dict[str, Any] = {}
+        yaml_implicit_resolvers = {}
 
     for tag, pattern, first in _SCALARS:
         Loader.add_implicit_resolver(_TAG + tag, re.compile(pattern), list(first))

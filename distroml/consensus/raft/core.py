@@ -269,7 +269,7 @@ class RaftCore:
         if not connected:
             return None
         best = max(connected, key=lambda node: raft.match_index[node])
-        self._successor, self._successor_told = best.id, False
+        self._successor, self._successor_told = str(best.id), False
         self._successor_until = raft.now + TRANSFER_LIMIT_S
         raft.send_needed = True
         return self._successor

@@ -69,7 +69,7 @@ class Azure:
         raise CloudRequestFailed(f"the list of machines has more than {rest.MAX_PAGES} pages")
 
     def create(self, name: str, machine: dict[str, Any], script: str) -> HostAnswer:
-        body = copy.deepcopy(machine) | {
+        body: dict[str, Any] = copy.deepcopy(machine) | {
             "tags": tags_of(self._settings.cluster_id, self._pool, name)
         }
         properties = body["properties"]

@@ -183,7 +183,7 @@ def _series_of(archive: Archive, run: ArchivedRun) -> ReadSeries:
 def _view(run: ArchivedRun, metrics: dict[str, float]) -> ArchivedRunView:
     view = job_view(run.job, {}, Newest(step=run.step, values=metrics), run.job.changed_at)
     step = view.step if run.job.terminal else max(view.step, run.step)
-    fields = asdict(view) | {"step": step, "workers": [], "eta_s": None}
+    fields: dict[str, Any] = asdict(view) | {"step": step, "workers": [], "eta_s": None}
     return ArchivedRunView(**fields, forgotten_at=timestamp_or_none(run.forgotten_at))
 
 

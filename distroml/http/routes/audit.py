@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from datetime import datetime
 from operator import attrgetter
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 from aiohttp import web
 from msgspec import Meta, Struct
@@ -95,7 +95,7 @@ async def list_records(call: Call, query: AuditQuery) -> web.StreamResponse:
 
 
 def _row(record: AuditRecord) -> AuditRow:
-    fields = asdict(record) | {"at": timestamp(record.at)}
+    fields: dict[str, Any] = asdict(record) | {"at": timestamp(record.at)}
     del fields["number"]
     return AuditRow(**fields)
 

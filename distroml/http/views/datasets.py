@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 from msgspec import Meta, Struct
 from msgspec.structs import asdict
@@ -111,7 +111,7 @@ class DatasetList(Struct, frozen=True, kw_only=True):
 
 
 def dataset_view(version: DatasetVersion) -> DatasetView:
-    fields = (
+    fields: dict[str, Any] = (
         asdict(version) | asdict(version.extent) | {"created_at": timestamp(version.created_at)}
     )
     del fields["extent"]

@@ -241,7 +241,7 @@ def _own_line(
     rank = line.command(interpreter[0])
     if not (line.no_python or line.run_path):
         rank[1:2] = interpreter[1:]  # distroml-run adds -u again
-    document = typed | {
+    document: dict[str, Any] = typed | {
         "script": shlex.join(rank),
         "env": {name: value for name, value in variables.items() if not name.startswith("PET_")},
         "resources": {"workers": _ranks(request, line, gpus, DEFAULT_WORKERS if needs_two else 1)},

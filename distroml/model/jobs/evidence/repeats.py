@@ -63,7 +63,7 @@ class Spoiling(Struct, frozen=True, gc=False, kw_only=True):
     """The number of ranks that show a sign. Only the first of them are among the ``origins``."""
     parameter: Name = ""
     batches: Annotated[tuple[StepBatch, ...], Meta(max_length=MAX_BATCHES)] = ()
-    """Those of ``step``, on the origins or else on the first ranks."""
+    """The batches of ``step``, on the origins or else on the first ranks."""
 
     @property
     def ranks(self) -> tuple[int, ...]:

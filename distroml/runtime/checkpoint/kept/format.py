@@ -175,13 +175,12 @@ def header_bytes(path: str, preamble: bytes) -> int:
     """
     if len(preamble) != PREAMBLE.size or not preamble.startswith(_MAGIC):
         raise CorruptCheckpoint(f"{path} does not begin like a rank's file.")
-    size_bytes: int
     _, version, size_bytes, _ = PREAMBLE.unpack(preamble)
     if version > FORMAT:
         raise StoreError(
             f"{path} has format {version}, and this release reads only up to {FORMAT}; upgrade DistroML."
         )
-    return size_bytes
+    return int(size_bytes)
 
 
 def decode(path: str, preamble: bytes, data: bytes) -> Header:

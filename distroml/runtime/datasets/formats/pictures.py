@@ -140,7 +140,8 @@ def _rgb_of(image: Image) -> NDArray[np.uint8]:
         # Pillow would clip these to 255. Integers have 16 bits, and floats lie between 0 and 1.
         scale = 255 if image.mode == "F" else 1 / 257
         grey = np.nan_to_num(np.asarray(image) * scale).round().clip(0, 255).astype(np.uint8)
-        return np.repeat(grey[:, :, None], 3, axis=2)
+        rgb: NDArray[np.uint8] = np.repeat(grey[:, :, None], 3, axis=2)
+        return rgb
     if image.has_transparency_data:
         from PIL import Image
 

@@ -91,14 +91,16 @@ def _sizes(column: pa.Array) -> NDArray[np.int64]:
     if isinstance(data_type, pa.BaseExtensionType):
         return _sizes(column.storage)
     if types.is_dictionary(data_type) and len(column.dictionary):
-        return _sizes(column.dictionary).take(columns.numbers_of(column.indices), mode="clip")
+        sizes = _sizes(column.dictionary).take(columns.numbers_of(column.indices), mode="clip")
+        return np.asarray(sizes, np.int64)
     if types.is_struct(data_type):
         return sum(map(_sizes, column.flatten()), np.zeros(len(column), np.int64))
     if columns.is_list(data_type):
         bounds = columns.list_bounds(column)
         if types.is_primitive(inner := column.values.type) and not types.is_null(inner):
             return np.diff(bounds) * max(int(inner.bit_width) // 8, 1)
-        return np.diff(np.append(0, np.cumsum(_sizes(column.values)))[bounds])
+        ends: NDArray[np.int64] = np.append(0, np.cumsum(_sizes(column.values)))[bounds]
+        return np.diff(ends)
     if columns.is_text(data_type) or columns.is_bytes(data_type):
         from pyarrow import compute  # takes a tenth of a second, and reading does not need it
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import multiprocessing
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any, Protocol
 
 import torch
@@ -28,7 +28,7 @@ class _InTurn(IterableDataset[Any]):  # type: ignore[misc]
 
 def loaded(batches: BatchSource, workers: int) -> Iterator[Any]:
     """Produce batches in ``workers`` subprocesses, in the same order as a single process would."""
-    loader = DataLoader(
+    loader: Iterable[Any] = DataLoader(
         _InTurn(batches),
         batch_size=None,
         num_workers=workers,

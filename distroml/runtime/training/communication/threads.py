@@ -75,7 +75,8 @@ def enter_device() -> None:
     gigabyte there (https://github.com/pytorch/pytorch/issues/135279). Any thread may free one, in a garbage collection.
     """
     if _device:
-        with suppress(RuntimeError):  # a broken GPU is reported by the work that needs it
+        # The work that needs the GPU reports one that is broken, or of another vendor than torch's build.
+        with suppress(RuntimeError, ValueError):
             torch.accelerator.set_device_index(_device[0])
 
 

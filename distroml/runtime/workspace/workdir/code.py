@@ -110,6 +110,6 @@ def has_contents(path: Path, entry: Entry) -> bool:
         if not matches or path.is_symlink():
             return False
         with path.open("rb") as file:
-            return hashlib.file_digest(file, blake3).hexdigest() == entry.blob  # type: ignore[arg-type]
+            return hashlib.file_digest(file, blake3).hexdigest() == entry.blob  # type: ignore[type-var]
     except OSError:
         return False

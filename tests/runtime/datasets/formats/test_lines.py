@@ -165,7 +165,7 @@ def test_what_python_writes_as_json_is_read() -> None:
         ('{"a": 2}{"a": 3}', "Extra data at column 9"),
         ("[1, 2]", "of the type list"),
         ("a,b", "--format"),
-        ('{"a": ' + "[" * 5000 + "]" * 5000 + "}", "nested too deeply"),
+        ('{"a": ' + "[" * 500_000 + "]" * 500_000 + "}", "nested too deeply"),
     ],
     ids=range(5),
 )

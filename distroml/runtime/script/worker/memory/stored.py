@@ -93,7 +93,7 @@ class StoredStates:
             for path in (f"{KEPT_STATE}/{path}" for path in folder.store.list("")):
                 check()
                 with (draft / path).open("rb") as file:
-                    blob = hashlib.file_digest(file, blake3).hexdigest()  # type: ignore[arg-type]
+                    blob = hashlib.file_digest(file, blake3).hexdigest()  # type: ignore[type-var]
                     entries.append(Entry(path=path, blob=blob, size_bytes=file.tell()))
                 (draft / path).replace(draft / blob)
             tree = tree_of(entries)

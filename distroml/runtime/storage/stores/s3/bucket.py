@@ -100,9 +100,10 @@ class S3Bucket:
 
     async def do(self, operation: str, *, size_bytes: int = 0, **request: Any) -> dict[str, Any]:
         """Call a client operation on the bucket, through ``send``."""
-        return await self.send(
+        response: dict[str, Any] = await self.send(
             lambda client: getattr(client, operation)(**self.address, **request), size_bytes
         )
+        return response
 
     async def put_object(self, key: str, data: bytes, sha256: bytes, **request: Any) -> None:
         """Upload in one request, with a checksum that the server verifies."""
@@ -122,11 +123,12 @@ class S3Bucket:
         After a conflict with another writer S3 needs all parts again, so that failure is not
         retried here.
         """
-        return await self._requests.send(
+        response: dict[str, Any] = await self._requests.send(
             lambda client: client.complete_multipart_upload(**self.address, **request),
             work_s=COMPLETION_S,
             retried=(Kind.TRANSIENT,),
         )
+        return response
 
     async def _get(self, key: str, offset: int, length: int, client: Any) -> Range:
         wanted = ranges.wanted(offset, length)

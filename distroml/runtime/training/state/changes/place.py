@@ -114,7 +114,7 @@ class Place:
     def binding(self) -> Any:
         """The object that the owner holds under this name, or ``UNBOUND`` if it holds none."""
         table = self.table
-        return table[self.name] if self.name in table else UNBOUND  # noqa: SIM401 (TorchScript's has no get)
+        return table[self.name] if self.name in table else UNBOUND  # TorchScript's has no get
 
     def bind(self, value: Any) -> None:
         """Make the owner hold ``value`` under this name, or nothing if it is ``UNBOUND``."""

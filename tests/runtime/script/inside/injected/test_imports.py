@@ -12,7 +12,8 @@ PACKAGE = """
 import importlib, threading
 other = threading.Thread(target=importlib.import_module, args=["package.part"], daemon=True)
 other.start()
-other.join()
+other.join(0.3)  # Python may hold it back until the package has run
+import colorsys  # it needs the global import lock
 """
 SCRIPT = """
 import sys
@@ -22,6 +23,7 @@ for imports in (Imports(""), Imports("")):
     sys.meta_path.insert(0, imports)
     imports.after("package.part", lambda module: print(module.VALUE))
 import package
+package.other.join()
 """
 
 

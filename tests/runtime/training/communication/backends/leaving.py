@@ -22,6 +22,7 @@ from unittest import mock
 
 import torch
 
+from chaos.pidfds import pidfd_open, pidfd_send_signal
 from distroml.runtime.training.communication import threads
 from distroml.runtime.training.communication.backends import gloo
 from distroml.runtime.training.communication.backends.gloo import RankGroup
@@ -164,12 +165,12 @@ def waiting_peer(group: RankGroup, other: Connection) -> None:
         other.recv()
         _during_shutdown()
         return
-    parent = os.pidfd_open(os.getppid())
+    parent = pidfd_open(os.getppid())
     other.send("waiting")
     with suppress(CollectiveBroken):
         group.barrier()
     with suppress(ProcessLookupError):  # without effect on a process that is already ending
-        signal.pidfd_send_signal(parent, signal.SIGKILL)
+        pidfd_send_signal(parent, signal.SIGKILL)
 
 
 def last_message(group: RankGroup, other: Connection) -> None:

@@ -167,9 +167,9 @@ class Originals:
     def _directory_times(self) -> dict[str, int]:
         times_ns: dict[str, int] = {}
         with contextlib.suppress(FileNotFoundError), open(self._directories) as file:
-            for line in file:
+            for row in file:
                 with contextlib.suppress(ValueError):  # truncated by a crash
-                    times_ns.setdefault(*json.loads(line))
+                    times_ns.setdefault(*json.loads(row))
         return times_ns
 
     @contextlib.contextmanager

@@ -161,7 +161,7 @@ def delete(owner: Any, key: Any) -> None:
 
 def with_member(owner: Any, key: Any, value: object) -> object:
     """Return a copy of a tuple or a bound method in which one member is replaced."""
-    members = members_of(owner) | {key: value}
+    members: dict[Any, Any] = members_of(owner) | {key: value}
     if type(owner) is MethodType:
         return MethodType(members["#function"], members["#self"])
     return immutable(type(owner), [members[at] for at in range(length_of(owner))])

@@ -131,7 +131,7 @@ def _without_new_hooks(model: nn.Module) -> Iterator[None]:
 
 
 def _compare(staged: _Result, whole: _Result, epsilon: float) -> None:
-    pairs = [("loss", *staged.loss, *whole.loss)]
+    pairs: list[tuple[Any, ...]] = [("loss", *staged.loss, *whole.loss)]
     # The layers may leave out what the loss does not need.
     if [tensor.shape for tensor in staged.outputs] == [tensor.shape for tensor in whole.outputs]:
         pairs += [("output", *both) for both in zip(staged.outputs, whole.outputs, strict=True)]

@@ -315,7 +315,7 @@ class Files:
             saves=tuple(map(start.translated, saved.saves)),
             changed=tuple(map(start.translated, saved.changed)),
             done=tuple(
-                (start.translated(path), *rest) for path, *rest in (*saved.done, *journaled)
+                (start.translated(path), at, left) for path, at, left in (*saved.done, *journaled)
             ),
         )
 
