@@ -14,8 +14,8 @@ VENV ?= .venv
 ARGS ?=
 # cpu, cu126, cu130, rocm or the URL of an index. Without it, a torch that is there stays, and a new one is pip's default.
 TORCH_BUILD ?=
-# The build of torch that runs on hollow GPUs. On Linux, pip's default is a build for CUDA.
-CUDA_TORCH ?= torch==2.14.1
+# The build of torch that runs on hollow GPUs. On Linux, pip's default is a build for CUDA, and no other has a plain version.
+CUDA_TORCH ?= torch===2.14.1
 # Many tests wait, so three processes keep two cores busy.
 JOBS ?= 3
 # For ci: its limit, which counts from the start of make.
@@ -324,7 +324,7 @@ $(OPTIMIZERS_STAMP): $(FRAMEWORKS_STAMP)
 	@$(BIN)/python -m pip --disable-pip-version-check install --quiet --no-deps --upgrade --target $(@D) $(OPTIMIZER_PACKAGES)
 	@touch $@
 
-# For hollow GPUs. It takes 5 GB, and all other packages come from the first environment.
+# For hollow GPUs. All packages come from the first environment, and so does torch unless that has another build.
 $(CUDA_STAMP): $(STAMP)
 	@echo "Installing torch's CUDA build for tests into $(@D) ..."
 	$(layer-environment)

@@ -24,7 +24,7 @@ from distroml.spec import JobSpec, parse_spec
 async def train(side: str, spec_json: str, directory: str, gauged: bool = False) -> float:
     """Train to completion, with probes or gauges that write to ``directory``, and return the last loss."""
     spec = parse_spec(spec_json.encode())
-    losses: multiprocessing.SimpleQueue[float] = multiprocessing.SimpleQueue()
+    losses: multiprocessing.SimpleQueue[float] = multiprocessing.get_context("fork").SimpleQueue()
     with tempfile.TemporaryDirectory(dir=directory) as place:
 
         def live(rank: int) -> None:

@@ -15,6 +15,7 @@ from tests.standin.cache import cached
 SOURCES = sorted(Path(__file__).with_name("library").iterdir())
 ENVIRONMENT = Path(os.environ.get("CUDA_VENV") or Path(sys.prefix, "cuda"))
 """The environment that ``make cuda`` builds, unless ``CUDA_VENV`` names one with another build of torch."""
+_FIND_TORCH = "from importlib.util import find_spec; print(find_spec('torch').origin, end='')"
 
 
 def python() -> str:
@@ -27,7 +28,7 @@ def python() -> str:
 @functools.cache
 def library() -> Path:
     """Build the library if needed, and return the directory that has it under the names of the driver's libraries."""
-    (packages,) = Path(python()).parents[1].glob("lib/python*/site-packages")
+    packages = Path(subprocess.check_output([python(), "-c", _FIND_TORCH], text=True)).parents[1]
     versions = " ".join(sorted(path.name for path in packages.glob("nvidia_*.dist-info")))
     return cached("hollow-library", versions, SOURCES, functools.partial(_compile, packages))
 

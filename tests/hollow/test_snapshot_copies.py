@@ -23,7 +23,7 @@ SCRIPT = f"""
     dist.init_process_group("gloo", timeout=TIMEOUT)
     model = torch.nn.Linear({WIDTH}, {WIDTH}, bias=False, device=device)
     optimizer = torch.optim.SGD(model.parameters())
-    loader = torch.utils.data.DataLoader(torch.ones(4, {WIDTH}), 2, num_workers=1)
+    loader = torch.utils.data.DataLoader(torch.ones(4, {WIDTH}), 2, num_workers=1, multiprocessing_context="fork")
 
     def mark(size):
         torch.empty(size, dtype=torch.uint8, device=device).copy_(torch.ones(size, dtype=torch.uint8))

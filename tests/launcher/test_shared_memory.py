@@ -20,7 +20,7 @@ SCRIPT = """
     if "torch" in sys.argv:
         import torch
         torch.multiprocessing.set_sharing_strategy("file_system")
-        batches = iter(torch.utils.data.DataLoader(torch.ones(100, 4), num_workers=1))
+        batches = iter(torch.utils.data.DataLoader(torch.ones(100, 4), num_workers=1, multiprocessing_context="fork"))
         batch = next(batches)
         names.append(batch.untyped_storage()._share_filename_cpu_()[1].decode()[1:])
     say(" ".join(["holds", str(os.getpid()), str(os.getppid()), *names]))

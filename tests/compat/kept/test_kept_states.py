@@ -14,6 +14,9 @@ from tests.compat.kept.archives import (
 )
 from tests.launcher.conftest import launch  # noqa: F401
 
+FORKING = "import multiprocessing; multiprocessing.set_start_method('fork')"
+"""The archived scripts have no main guard, since their Python forked a loader's processes."""
+
 
 @pytest.fixture(params=archives(), ids=lambda path: path.name.partition(".")[0])
 def known(request, tmp_path):
@@ -39,7 +42,10 @@ def test_the_weights_are_exported(known, kind, tmp_path):
 @pytest.mark.integration
 @pytest.mark.parametrize("kind", RANKS)
 def test_the_run_continues_to_the_bits_of_an_undisturbed_one(known, kind, launch, tmp_path):  # noqa: F811
-    continued = launch(f"{known.options[kind]} with_{kind}.py", "", cwd=tmp_path / kind)
+    (site := tmp_path / "site").mkdir()
+    (site / "sitecustomize.py").write_text(FORKING)
+    line = f"{known.options[kind]} with_{kind}.py"
+    continued = launch(line, "", cwd=tmp_path / kind, env={"PYTHONPATH": str(site)})
     continued.exits(0)
     updates = known.updates[kind]
     assert updates_in(continued.out) == {

@@ -20,6 +20,8 @@ from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 import distroml
 
+torch.multiprocessing.set_start_method("fork", force=True)  # the script has no main guard
+
 EPOCHS, BATCHES = 4, 10
 
 

@@ -20,6 +20,8 @@ from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 import distroml
 
+torch.multiprocessing.set_start_method("fork", force=True)  # the script has no main guard
+
 WORDS = {word for word in sys.argv[1:] if ":" not in word}
 FAULTS = [[*word.split(":"), "0"][:4] for word in sys.argv[1:] if ":" in word]
 BAD_SAMPLE = 37

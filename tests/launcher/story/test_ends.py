@@ -52,7 +52,7 @@ def test_a_loader_workers_crash_is_named_with_its_line(launch):
         import torch
         def collate(batch):
             {CRASH}
-        list(torch.utils.data.DataLoader([1], num_workers=1, collate_fn=collate))
+        list(torch.utils.data.DataLoader([1], num_workers=1, collate_fn=collate, multiprocessing_context="fork"))
     """
     run = launch(f"{ONCE} script.py", script)
     words = told(run)

@@ -25,7 +25,8 @@ SCRIPT = """
     model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     pair = dist.new_group([0, 1], timeout=datetime.timedelta(seconds=int(timeout_s)))
-    for step, batch in enumerate(torch.utils.data.DataLoader(Data(), num_workers=2 * (how == "loader"))):
+    workers = {"num_workers": 2, "multiprocessing_context": "fork"} if how == "loader" else {}
+    for step, batch in enumerate(torch.utils.data.DataLoader(Data(), **workers)):
         is_odd = (rank, step) == (1, 3)
         if is_odd and how == "read": read_shard()
         if is_odd and how == "barrier": dist.barrier(pair)

@@ -13,6 +13,8 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
+torch.multiprocessing.set_start_method("fork", force=True)  # the script has no main guard
+
 EPOCHS, BATCHES = 3, 4
 
 

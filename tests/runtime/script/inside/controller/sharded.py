@@ -16,6 +16,8 @@ from torch import nn
 from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader
 
+torch.multiprocessing.set_start_method("fork", force=True)  # the script has no main guard
+
 framework, *features = sys.argv[1:]
 WORDS, SAMPLES, HELD_OUT, EPOCHS = 32, 36, 12, 4
 

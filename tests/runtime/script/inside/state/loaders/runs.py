@@ -14,7 +14,8 @@ from distroml.runtime.script.inside.state.capture.randomness import Randomness
 from distroml.runtime.script.inside.state.loaders.tracking import track
 
 PLACES = (0, 1), (0, 6), (1, 0), (1, 1), (1, 5), (2, 0), (2, 6)
-WORKERS, PERSISTENT = {"num_workers": 2}, {"num_workers": 2, "persistent_workers": True}
+WORKERS = {"num_workers": 2, "multiprocessing_context": "fork"}
+PERSISTENT = WORKERS | {"persistent_workers": True}
 
 
 class Run:

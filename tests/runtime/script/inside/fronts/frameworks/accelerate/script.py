@@ -16,6 +16,8 @@ import distroml
 from tests.runtime.script.inside.fronts.frameworks.outcomes import report
 from tests.runtime.script.inside.restore.replay.traps import hidden_draws, trap
 
+torch.multiprocessing.set_start_method("fork", force=True)  # the script has no main guard
+
 ON = set(sys.argv[1:])
 EPOCHS = int(sys.argv[-1]) if "long" in ON else 3
 SOURCE = hidden_draws()

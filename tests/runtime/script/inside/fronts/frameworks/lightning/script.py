@@ -13,6 +13,8 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset, random_split
 from tests.runtime.script.inside.fronts.frameworks.outcomes import report
 from tests.runtime.script.inside.restore.replay.traps import hidden_draws, trap
 
+torch.multiprocessing.set_start_method("fork", force=True)  # the script has no main guard
+
 ON = set(sys.argv[1:])
 pl = importlib.import_module("pytorch_lightning" if "old-name" in ON else "lightning.pytorch")
 EPOCHS = int(sys.argv[-1]) if "long" in ON else 2 if "short" in ON else 3

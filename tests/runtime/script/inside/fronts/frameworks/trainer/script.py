@@ -28,6 +28,8 @@ from transformers.trainer_utils import get_last_checkpoint
 
 from tests.runtime.script.inside.restore.replay.traps import hidden_draws, trap
 
+torch.multiprocessing.set_start_method("fork", force=True)  # the script has no main guard
+
 WORDS, SAMPLES, HELD_OUT = 32, 36, 10
 """Two ranks have nine batches each, so with an accumulation of two, an epoch has five steps, and its last one is short."""
 

@@ -73,6 +73,7 @@ def on_event(event):
             os.kill(os.getpid(), signal.SIGKILL)
         os.write(1, f"{event}\\n".encode())
 
+torch.multiprocessing.set_start_method("fork")
 torch.distributed.init_process_group("gloo")
 torch.manual_seed(int(os.environ["RANK"]))
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1))

@@ -53,7 +53,7 @@ def test_a_rank_discards_its_saves_and_events_and_keeps_its_loaders(run: Run) ->
         IMPORTS,
         """
         from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
-        loader = lambda: torch.utils.data.DataLoader(range(4), num_workers=1, persistent_workers=True)
+        loader = lambda: torch.utils.data.DataLoader(range(4), num_workers=1, persistent_workers=True, multiprocessing_context="fork")
         board, earlier, later = SummaryWriter("../board"), loader(), loader()
         board.add_scalar("loss", 1, 1); board.flush(); list(earlier)
         sandbox.watch(); discard()

@@ -25,6 +25,8 @@ from torch.utils.data import DataLoader, Dataset, DistributedSampler
 
 import distroml
 
+torch.multiprocessing.set_start_method("fork", force=True)  # the script has no main guard
+
 WIDTH = 18
 SHARED = Path(os.environ.get("SHARED", "."))
 
