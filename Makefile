@@ -54,6 +54,8 @@ OWN_APISERVER := $(abspath $(VENV))/kubernetes/bin/kube-apiserver
 unexport PYTHONDONTWRITEBYTECODE
 
 INSTALL := $(BIN)/python -m pip --disable-pip-version-check install --quiet --no-compile -c constraints.txt
+# Some tests run as other users, who cannot follow a link in this user's home.
+REAL_PYTHON := import os, sys; print(os.path.realpath(sys.executable))
 SITE_PACKAGES := import sysconfig; print(sysconfig.get_path("purelib"))
 PYTEST := $(BIN)/python -m pytest -n $(JOBS) --dist loadfile --no-loadscope-reorder --durations 10 --ignore tests/deployments --ignore tests/chaos/test_runs.py
 APT_INSTALL := DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends
@@ -283,7 +285,7 @@ $(STAMP): pyproject.toml constraints.txt $(if $(TORCH_BUILD),always)
 	  echo "The pinned packages need Python $(PYTHON_VERSION); '$(PYTHON)' is $$($(PYTHON) -V). Name another: make PYTHON=/path/to/python" >&2; exit 1; }
 	@$(BIN)/python -m pip --version >/dev/null 2>&1 || { \
 	  echo "Making $(VENV) with $$($(PYTHON) -V) ($$(command -v $(PYTHON))) ..."; \
-	  $(PYTHON) -m venv $(VENV) >/dev/null 2>&1 || { \
+	  "$$($(PYTHON) -c '$(REAL_PYTHON)')" -m venv $(VENV) >/dev/null 2>&1 || { \
 	    echo "(no ensurepip here; trying the pip that is installed)"; \
 	    $(PYTHON) -m venv --clear --without-pip $(VENV) \
 	    && $(PYTHON) -m pip --disable-pip-version-check --python $(BIN)/python install --quiet pip; \

@@ -19,7 +19,7 @@ from typing import Final
 
 PYTORCH_INDEX: Final = "https://download.pytorch.org/whl/{build}"
 NEWEST_ROCM: Final = "rocm7.2"
-"""The newest ROCm build that exists for the torch version pinned in ``constraints.txt``."""
+"""The build that ``rocm`` stands for. It must exist for the torch version pinned in ``constraints.txt``."""
 IMPORT_TIMEOUT_S: Final = 600
 
 _NAME: Final = re.compile(r"cpu|xpu|cu\d{3}|rocm\d+(\.\d+)+")

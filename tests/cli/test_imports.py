@@ -26,8 +26,8 @@ ALWAYS = {"cyclopts", "distroml", "msgspec"}
     ("command", "most", "libraries"),
     [
         ("--help", 57, ALWAYS),
-        ("jobs", 185, ALWAYS | {"aiohttp", "blake3", "rich"}),
-        ("submit examples/digits.json", 184, ALWAYS | {"aiohttp", "blake3"}),
+        ("jobs", 186, ALWAYS | {"aiohttp", "blake3", "rich"}),
+        ("submit examples/digits.json", 185, ALWAYS | {"aiohttp", "blake3"}),
     ],
     ids=["help", "jobs", "submit"],
 )

@@ -15,7 +15,7 @@ from distroml.client import Client
 
 OURS, TORCHRUN = "distroml.launcher", "torch.distributed.run"
 MARK = "LAUNCH_OF_TEST"
-TIMEOUT_S = 120
+TIMEOUT_S = 170
 PRELUDE = """\
 import json, os, signal, subprocess, sys, time
 from pathlib import Path

@@ -14,6 +14,12 @@ from tests.stacks.torch_names import Use, problem_of, uses_in
 
 NAMESAKES = {
     "torch.Tensor.index",
+    *(f"torch.distributed.ProcessGroup.{name}" for name in ("get_backend", "reconfigure")),
+    *(f"torch.distributed.ProcessGroupGloo.{name}" for name in ("merge", "reconfigure", "split")),
+    "torch.distributed.Work.timeout",
+    # The source uses these on a ``ProcessGroup`` and on NCCL's backend, which have long had them.
+    "torch.distributed.ProcessGroupGloo.bound_device_id",
+    "torch.distributed.ProcessGroupGloo.get_error",
     # Beside torch_compat's own name, only an override uses these, to pass on a call that torch or the script has made.
     "torch.distributed.ProcessGroup.set_timeout",
     "torch.distributed.ProcessGroupGloo.set_timeout",
@@ -21,6 +27,8 @@ NAMESAKES = {
     "torch.distributed.TCPStore.barrier",
 }
 """Recent methods of torch that the source does not use, although it uses others of the same name."""
+OF_GPU_BUILDS = {"torch.distributed.ProcessGroupNCCL", "torch.distributed.ProcessGroupNCCL.Options"}
+"""The names that the stacks lack as builds for CPUs. The source uses them only for a group that has NCCL."""
 
 
 @cache
@@ -29,7 +37,7 @@ def uses_in_package() -> list[Use]:
         one.read_text() for top in ("distroml", "examples") for one in (ROOT / top).rglob("*.py")
     )
     uses = {use for source in sources if "torch" in source for use in uses_in(source)}
-    return sorted(use for use in uses if use.name not in NAMESAKES)
+    return sorted(use for use in uses if use.name not in NAMESAKES | OF_GPU_BUILDS)
 
 
 @pytest.mark.integration("oldest")

@@ -33,6 +33,7 @@ MAX_AWAITED = 4
 """Most threads and code locations that are named when the limit expires."""
 _KEPT = (ModuleType, type, FunctionType, BuiltinFunctionType)
 """The types of module globals that are not cleared, because finalizers may need them."""
+_awaiting_close: list[_IOBase] = []
 
 
 class ProgramEnd:
@@ -103,6 +104,8 @@ def _finalize(modules: list[ModuleType]) -> None:
     """Drop what the user's modules hold, so that its finalizers run: Python does so when it unloads the modules."""
     # Daemon threads would be stopped by now; here they may miss something, which is no error.
     threading.excepthook = lambda _: None
+    # The collector would finalize the layers of a compressed file in any order, and lose its end.
+    _awaiting_close.extend(_open_files())
     for has_finalizer in (True, False):  # finalizers may use the module's other names
         for names in map(vars, modules):
             for name in list(names):
@@ -141,10 +144,19 @@ def _open_files() -> Iterator[_IOBase]:
 
 
 def _depth(file: _IOBase) -> int:
-    """Return a sort key that closes outer layers first: text, then compression, then buffers and raw files."""
+    """Return a sort key that closes outer layers first: text, then compression, then buffers and raw files.
+
+    A compressed file may have a buffer and a raw stream of its own, through which it writes to the real file.
+    """
     if isinstance(file, io.TextIOBase):
         return 0
-    return 2 if type(file).__module__ == "_io" else 1
+    if not _is_built_in(file):
+        return 3 if isinstance(file, io.RawIOBase) else 1
+    return 4 if _is_built_in(getattr(file, "raw", file)) else 2
+
+
+def _is_built_in(file: object) -> bool:
+    return type(file).__module__ == "_io"
 
 
 def _standard_streams() -> list[object]:

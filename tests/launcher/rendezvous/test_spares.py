@@ -145,7 +145,7 @@ LOOP = """
 
     import distroml
 
-    device = torch.accelerator.current_accelerator() or "cpu"
+    device = torch.accelerator.current_accelerator(check_available=True) or "cpu"
     dist.init_process_group(dist.get_default_backend_for_device(device))
     torch.manual_seed(0)
     model = torch.nn.Sequential(*(torch.nn.Linear(131, 131) for _ in range(3))).to(device)

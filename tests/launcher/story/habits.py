@@ -22,7 +22,7 @@ HABITS = set(sys.argv[1:])
 if "marked" in HABITS:
     import distroml
 
-device = torch.accelerator.current_accelerator() or torch.device("cpu")
+device = torch.accelerator.current_accelerator(check_available=True) or torch.device("cpu")
 if device.type != "cpu":
     torch.accelerator.set_device_index(int(os.environ["LOCAL_RANK"]))
 dist.init_process_group(dist.get_default_backend_for_device(device))

@@ -26,7 +26,7 @@ WORDS = {word for word in sys.argv[1:] if ":" not in word}
 FAULTS = [[*word.split(":"), "0"][:4] for word in sys.argv[1:] if ":" in word]
 BAD_SAMPLE = 37
 
-device = torch.accelerator.current_accelerator() or torch.device("cpu")
+device = torch.accelerator.current_accelerator(check_available=True) or torch.device("cpu")
 if device.type != "cpu":
     torch.accelerator.set_device_index(int(os.environ["LOCAL_RANK"]))
 dist.init_process_group(dist.get_default_backend_for_device(device))

@@ -45,3 +45,9 @@ def test_steps_and_recovery_in_place_load_nothing_frozen() -> None:
     loaded = done.stdout.split()
     assert "distroml.runtime.script.inside.fronts.frameworks.lightning.data" in loaded
     assert not [name for name in loaded if name.startswith(FROZEN)]
+
+
+def test_the_worker_of_a_script_loads_no_torch() -> None:
+    script = "import sys, distroml.runtime.script.worker.entry; print(*sys.modules)"
+    loaded = subprocess.check_output([sys.executable, "-c", script], text=True, timeout=100)
+    assert "torch" not in loaded.split()

@@ -12,6 +12,7 @@ import os
 import stat
 from pathlib import Path
 
+from distroml.common.host.memory import memory_files
 from distroml.runtime.script.inside.injected.streams import BUFFER_SUFFIX
 from distroml.runtime.script.worker.progress.failure import READ_BYTES, NativeText, end_of_file
 
@@ -32,9 +33,9 @@ class NativeOutput:
         """Forget earlier output. Call it before a new process runs the script."""
         status = os.fstat(self._stderr)
         self._begins = status.st_size if stat.S_ISREG(status.st_mode) else None
-        with contextlib.suppress(OSError, AttributeError):  # not every Python has memfd_create
+        with contextlib.suppress(OSError):
             if self._buffer is None:  # not a file, whose mapping a full disk would turn into SIGBUS
-                self._buffer = os.memfd_create("distroml-stderr")
+                self._buffer = memory_files.create("distroml-stderr")
             os.pwrite(self._buffer, bytes(READ_BYTES), 0)
             self._link.unlink(missing_ok=True)
             self._link.symlink_to(f"/proc/{os.getpid()}/fd/{self._buffer}")

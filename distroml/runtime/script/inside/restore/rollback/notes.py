@@ -12,7 +12,16 @@ from distroml.common.decoders import decode_msgpack
 from distroml.common.files import replacing
 from distroml.errors import UNDECODABLE
 from distroml.model.jobs.evidence.repeats import Repeat
-from distroml.runtime.script.inside.restore.rollback.verification.soundness import Baseline
+
+Group = tuple[int, int, int]
+"""The first and the last of some ranks that have replicas of the same weights, and their number."""
+
+
+class Baseline(msgspec.Struct, frozen=True, array_like=True):
+    """What the last sound weights showed. A mask may be infinite from the start, and some replicas never agree."""
+
+    not_finite: int
+    equal: frozenset[Group]
 
 
 class Suspect(msgspec.Struct, frozen=True):

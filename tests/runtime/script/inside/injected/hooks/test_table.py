@@ -27,7 +27,7 @@ def replaced():
         if name.partition(".")[0] in ("torch", *sys.stdlib_module_names):
             for key, value in list(vars(module).items()):
                 if isinstance(value, type) and value.__module__ == name:
-                    yield from (getattr(member, "__name__", inner) for inner, member in vars(value).items() if is_ours(member))
+                    yield from (inner if type(member) is property else getattr(member, "__name__", inner) for inner, member in vars(value).items() if is_ours(member))
                 elif not isinstance(value, (type, types.ModuleType)) and is_ours(value):
                     yield value.__name__
 

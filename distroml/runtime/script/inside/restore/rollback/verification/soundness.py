@@ -8,17 +8,13 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
-from msgspec import Struct
-
 from distroml.model.jobs.evidence.repeats import MAX_ORIGINS, Sign
+from distroml.runtime.script.inside.restore.rollback.notes import Baseline, Group
 from distroml.runtime.script.inside.restore.rollback.plans import Digest
 from distroml.runtime.script.inside.state.capture.digests import digest_of
 
 MAX_VERSIONS: Final = 3
 """The most versions of a group's weights that are told apart. From this many on, no replica is alone in differing."""
-
-Group = tuple[int, int, int]
-"""The first and the last of some ranks that have replicas of the same weights, and their number."""
 
 
 class Replicas(NamedTuple):
@@ -44,13 +40,6 @@ class Reading(NamedTuple):
     """The number of parameters with NaN or infinity."""
     versions: dict[Group, dict[Digest, Holders]]
     must_agree: bool
-
-
-class Baseline(Struct, frozen=True, array_like=True):
-    """What the last sound weights showed. A mask may be infinite from the start, and some replicas never agree."""
-
-    not_finite: int
-    equal: frozenset[Group]
 
 
 class Damage(NamedTuple):

@@ -33,7 +33,7 @@ def train(change=lambda step, loss, model: loss, *, scaler=None, skips=False, st
     model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 1))
     model.mask = nn.Parameter(torch.tensor([-math.inf, 0.0]))
     model.unused = nn.Parameter(torch.tensor([math.nan]))
-    device = torch.accelerator.current_accelerator() or "cpu"
+    device = torch.accelerator.current_accelerator(check_available=True) or "cpu"
     model.to(device)
     optimizer = torch.optim.AdamW(model.parameters(), **adam)
     for step in range(1, steps + 1):
