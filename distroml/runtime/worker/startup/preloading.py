@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import sys
 import weakref
 
@@ -32,6 +33,7 @@ def preload() -> str:
     from distroml.runtime.training.strategies.registry import preload_strategies
     from distroml.runtime.worker.startup.warming import warm_up
 
+    ast.unparse(ast.Pass())  # its first call imports its code
     torch_compat.import_compiler()
     preload_strategies()
     torch.set_num_threads(1)
