@@ -23,6 +23,7 @@ NEWEST_ROCM: Final = "rocm7.2"
 IMPORT_TIMEOUT_S: Final = 600
 
 _NAME: Final = re.compile(r"cpu|xpu|cu\d{3}|rocm\d+(\.\d+)+")
+_PIN: Final = re.compile(r'^torch==([\w.]+)(?:; python_version (<|>=) "(\d+)\.(\d+)")?', re.M)
 _GPU_LIBRARY: Final = re.compile(r"(nvidia|cuda|amd|rocm|(pytorch[-_])?triton)([-_]|\Z)", re.I)
 _BESIDE_TORCH: Final = re.compile(r"(amd-|rocm|(pytorch-)?triton-)|[^;]*\+", re.I)
 """The pattern of torch requirements that must come from the build's own index.
@@ -64,10 +65,11 @@ def parse(text: str, index: str = PYTORCH_INDEX) -> Build:
     return Build(name, index.replace("{build}", name))
 
 
-def pinned_version(constraints: str) -> str:
-    """Return the torch version pinned in the contents of a ``constraints.txt``."""
-    if match := re.search(r"^torch==([\w.]+)", constraints, re.MULTILINE):
-        return match[1]
+def pinned_version(constraints: str, python: tuple[int, int] = sys.version_info[:2]) -> str:
+    """Return the torch version that the contents of a ``constraints.txt`` pin for a version of Python."""
+    for version, comparison, major, minor in _PIN.findall(constraints):
+        if not comparison or (python < (int(major), int(minor))) == (comparison == "<"):
+            return str(version)
     raise BuildError(
         "nothing pins the version of torch. Put DistroML's constraints.txt beside its wheel."
     )

@@ -12,7 +12,7 @@ from distroml.deploy import torch_build
 from distroml.deploy.ssh import on_host
 from distroml.deploy.ssh.plan import Cluster, with_options
 from distroml.deploy.ssh.release import Release
-from distroml.deploy.torch_build import Build, BuildError, parse
+from distroml.deploy.torch_build import Build, BuildError, parse, pinned_version
 from distroml.errors import ConfigError
 
 PINS = "torch==2.13.0\n"
@@ -24,6 +24,11 @@ def test_a_build_is_a_name_or_an_index():
     assert parse("rocm", "https://mirror/{build}") == Build("rocm7.2", "https://mirror/rocm7.2")
     assert parse("cpu", "") == Build("cpu", "")
     assert parse("https://mirror/simple") == Build("", "https://mirror/simple")
+
+
+def test_each_python_gets_its_own_pin():
+    pins = 'torch==1.0; python_version < "3.12"\ntorch==2.0; python_version >= "3.12"\n'
+    assert [pinned_version(pins, (3, minor)) for minor in (11, 12, 14)] == ["1.0", "2.0", "2.0"]
 
 
 @pytest.mark.parametrize("text", ["cuda", "cu12.6", "CPU", "cpu ", "", "mirror/whl", "https://"])

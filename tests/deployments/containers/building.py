@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from distroml.deploy.torch_build import pinned_version
 from tests.deployments.tools import ROOT, program
 
 BASE = "localhost/base"
@@ -22,8 +23,11 @@ def output_of(*words):
 
 
 def require_cpu_torch():
-    pin = re.search(r"^torch==(\S+)", (ROOT / "constraints.txt").read_text(), re.MULTILINE)[1]
-    if f"{pin}+cpu" not in output_of(sys.executable, "-m", "pip", "index", "versions", "torch"):
+    """Skip unless pip finds torch's build for CPUs for the host's own Python, which the base image has too."""
+    major, minor = re.findall(r"\d+", output_of("/usr/bin/python3", "-V"))[:2]
+    pin = pinned_version((ROOT / "constraints.txt").read_text(), (int(major), int(minor)))
+    listing = ["index", "versions", f"--python-version={major}.{minor}", "torch"]
+    if f"{pin}+cpu" not in output_of(sys.executable, "-m", "pip", *listing):
         pytest.skip(f"pip finds no torch {pin}+cpu; name PyTorch's index in PIP_EXTRA_INDEX_URL")
 
 
