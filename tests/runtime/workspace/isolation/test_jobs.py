@@ -151,11 +151,11 @@ async def test_a_job_has_nothing_of_the_node_or_of_another_project(cluster, star
     assert saw["readable"] == [str(root / "open")]
     assert saw["planted"] == ["shared", "vision"]
     assert saw["status"] == ["0" * 16, "1"]
-    # Without that function, the file for stacks is in the run's own directory.
-    made_by_itself = [["/memfd:distroml-stacks (deleted)", VISION_UID]] * hasattr(
-        os, "memfd_create"
-    )
-    assert [one for one in saw["open"] if job.run_id not in one[0]] == made_by_itself
+    # A Python without memfd_create has this file in some directory, and with its pid in the name.
+    (made_by_itself,) = (one for one in saw["open"] if "distroml-stacks" in one[0])
+    assert made_by_itself[0].endswith(" (deleted)")
+    assert made_by_itself[1] == VISION_UID
+    assert [one for one in saw["open"] if job.run_id not in one[0]] in ([], [made_by_itself])
     assert saw["oom"] >= 500
     assert (await job.client.job(job.id))["trace_id"] in saw["traceparent"]
     await other.client.cancel(other.id)
