@@ -25,6 +25,8 @@ NO_SAVE_YET = "it was told to resume but has no save yet, so it starts again wit
 """The error of a script that failed on a missing save after it got the ``on_restart`` arguments."""
 REFUSES = "it does not continue from its kept state"
 """The error of a script that has been changed since its state was kept, or cannot use that. No restart follows it."""
+MAKES_ROOM = "it ends with a snapshot, so that the run can grow"
+"""The error of a script that its worker has asked to do so."""
 STARTS_AGAIN = (
     "the script's setup runs once more, to tell your changes from values that differ in every start"
 )

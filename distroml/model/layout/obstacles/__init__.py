@@ -14,6 +14,7 @@ from typing import Final
 from distroml.model.layout.obstacles.entries import Entry, Obstacle, Obstructed, one_of
 from distroml.model.layout.obstacles.fronts import NotMarked, Unsupported
 from distroml.model.layout.obstacles.replay import GivenUp, NoReplay
+from distroml.model.layout.obstacles.resizes import NotResized
 from distroml.model.layout.obstacles.snapshots import NoSnapshot, NotResumed
 from distroml.model.layout.obstacles.warm import NotWarm
 
@@ -24,6 +25,7 @@ __all__ = [
     "NoReplay",
     "NoSnapshot",
     "NotMarked",
+    "NotResized",
     "NotResumed",
     "NotWarm",
     "Obstacle",
@@ -35,7 +37,16 @@ __all__ = [
     "one_of",
 ]
 
-GROUPS: Final = (NotMarked, Unsupported, NoReplay, GivenUp, NoSnapshot, NotResumed, NotWarm)
+GROUPS: Final = (
+    NotMarked,
+    Unsupported,
+    NoReplay,
+    GivenUp,
+    NoSnapshot,
+    NotResumed,
+    NotResized,
+    NotWarm,
+)
 
 
 def entries_of(group: type) -> list[Entry]:
