@@ -22,7 +22,8 @@ Ranks:
                           or core-complex
 
 Hosts:
-  --nnodes N|MIN:MAX      hosts that train; extra hosts are spares (default: 1)
+  --nnodes N|MIN:MAX      hosts that train; extra hosts are spares (default: 1). With a
+                          range, the run shrinks and grows as hosts go and come
   --standalone            one host, on free ports
   --rdzv-endpoint ADDR    HOST:PORT of the rendezvous
   --rdzv-backend NAME     static or c10d (default: static)
@@ -60,6 +61,8 @@ Beyond torchrun:
   --state-from DIR[@STEP] begin a new --state-dir with a copy of that state (default: newest)
   --accept-changes        continue despite changed arguments, values or ranks, or from a
                           state that is another task's or that other users can write
+  --keep-batch-of N       widen or narrow the batches of the script's DataLoaders, so that
+                          a step has the global batch that it would have on N ranks
   --requeue               requeue the Slurm job once the state is kept before its time limit
   --spares N              under srun, keep N of the hosts back to replace lost ones
   --on-restart=WORDS      arguments to add at a restart; * matches the newest save

@@ -47,8 +47,9 @@ def parse(arguments: Sequence[str], environ: Mapping[str, str]) -> Line:
         raise InvalidSpec(f"{line.given['state_dir']} is empty; name a folder or a bucket.")
     if "state_from" in line.given and not state_from(line)[0].strip():
         raise InvalidSpec(f"{line.given['state_from']} names no directory; write DIR or DIR@STEP.")
-    if line.extra.get("keep_every_n_steps") == 0:
-        raise InvalidSpec(f"{line.given['keep_every_n_steps']} must be 1 or more.")
+    for dest in ("keep_every_n_steps", "keep_batch_of"):
+        if line.extra.get(dest) == 0:
+            raise InvalidSpec(f"{line.given[dest]} must be 1 or more.")
     for dest in ("state_every", "state_from", "keep_every_n_steps", "accept_changes", "requeue"):
         if line.extra.get(dest) and "state_dir" not in line.given:
             raise InvalidSpec(f"{line.given[dest]} has no effect without --state-dir.")
@@ -64,7 +65,8 @@ def hooks_off(line: Line) -> list[str]:
 def _check_hooks(line: Line) -> None:
     if problem := switches.problem(line.extra.get("hooks_off", "")):
         raise InvalidSpec(f"{line.given['hooks_off']} {problem}.")
-    for dest, feature in ("in_place", table.IN_PLACE), ("state_dir", table.MEMORY):
+    needs = {"in_place": table.IN_PLACE, "state_dir": table.MEMORY, "keep_batch_of": table.MEMORY}
+    for dest, feature in needs.items():
         if line.extra.get(dest) and feature.name in hooks_off(line):
             raise InvalidSpec(
                 f"{line.given[dest]} needs the hooks '{feature.name}', which {line.given['hooks_off']} turns off; "

@@ -7,7 +7,11 @@ import pytest
 from distroml import launcher
 from distroml.errors import InvalidSpec
 from distroml.launcher import one_host, options
+from distroml.launcher.cluster import Cluster, Host
 from distroml.launcher.help_text import HELP
+from distroml.launcher.ranks.commands import greeting_for
+from distroml.launcher.rendezvous.options import difference, options_of
+from distroml.runtime.script.inside.injected.line import BATCH_RANKS, RESIZES
 from distroml.spec import convert_spec
 from distroml.spec.frameworks.torchrun import OPTIONS, OWN_OPTIONS
 
@@ -39,6 +43,9 @@ def test_the_help_has_every_option_of_the_installed_torchrun():
         "--in-place --hooks-off saves",
         "--state-dir state --hooks-off all",
         "--nproc-per-node 0",
+        "--keep-batch-of 0",
+        "--keep-batch-of -1",
+        "--keep-batch-of 4 --hooks-off memory",
     ],
 )
 def test_a_refusal_names_the_option(words, capfd):
@@ -106,3 +113,30 @@ def test_in_place_with_one_rank_and_a_state_directory_makes_a_job_without_surviv
 def test_one_host_meets_others_only_if_they_can_find_it(words, has_key, is_alone):
     line = options.parse([*words.split(), "train.py"], {})
     assert one_host.is_alone(line, {"DISTROML_RUN_KEY": "0" * 64} if has_key else {}) is is_alone
+
+
+@pytest.mark.parametrize(
+    ("words", "expected"),
+    [
+        ("--nnodes 2", {}),
+        ("--nnodes 2:2", {}),
+        ("--nnodes 1:2", {RESIZES: "1"}),
+        ("--keep-batch-of 4", {BATCH_RANKS: "4"}),
+    ],
+)
+def test_only_the_command_says_whether_ranks_may_change_and_whose_batch_they_keep(
+    words, expected, tmp_path
+):
+    host = Host(tmp_path, 1, {RESIZES: "1", BATCH_RANKS: "8"})
+    line = options.parse([*words.split(), "train.py"], {})
+    greeting = greeting_for(line, host, Cluster(run_id="run"), "python")
+    variables = greeting.environment | greeting.ranks[0].variables
+    assert {name: variables[name] for name in variables.keys() & {RESIZES, BATCH_RANKS}} == expected
+
+
+def test_all_hosts_must_keep_the_same_batch():
+    here, there = (
+        options_of(options.parse(["--nnodes", "1:2", *words, "train.py"], {})).terms
+        for words in (["--keep-batch-of", "4"], [])
+    )
+    assert difference(here, there) == "--keep-batch-of is 4 here but not given there"

@@ -18,10 +18,12 @@ from distroml.launcher.started_by import torchrun
 from distroml.runtime.accelerators.interfaces import with_defaults
 from distroml.runtime.script.inside.injected.hooks import switches
 from distroml.runtime.script.inside.injected.line import (
+    BATCH_RANKS,
     ENDPOINT_PORT,
     IN_PLACE,
     LAUNCHER,
     LIST_HOOKS,
+    RESIZES,
     RUN_ID,
     STATE_DIR,
 )
@@ -65,6 +67,10 @@ def greeting_for(
         common[STATE_DIR] = str(state_root)
     if options.is_alone_in_place(line, host.ranks):
         common[IN_PLACE] = "1"
+    if line.nnodes[0] < line.nnodes[1]:
+        common[RESIZES] = "1"
+    if "keep_batch_of" in line.given:
+        common[BATCH_RANKS] = str(line.extra["keep_batch_of"])
     if "hooks_off" in line.given:
         common[switches.VARIABLE] = line.extra["hooks_off"]
     if line.extra.get("list_hooks"):
@@ -74,8 +80,8 @@ def greeting_for(
     if host.environ.get(FILE_TIMER) == "1":  # a script that sets timers needs a file to write to
         common["TORCHELASTIC_TIMER_FILE"] = os.devnull
     program, *words = line.command(python)
-    # The socket and the directory may be those of a run around this one.
-    hidden = KEY_VARIABLE, torchrun.VARIABLE, wire.SOCKET_VARIABLE, STATE_DIR
+    of_outer_run = wire.SOCKET_VARIABLE, STATE_DIR, RESIZES, BATCH_RANKS
+    hidden = KEY_VARIABLE, torchrun.VARIABLE, *of_outer_run
     of_tasks = host.allotment.variables
     ranks = [
         LocalRank(

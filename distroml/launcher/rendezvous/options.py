@@ -133,6 +133,7 @@ def _terms(line: Line) -> dict[str, str]:
         "--nnodes": str(most) if fewest == most else f"{fewest}:{most}",
         "--max-restarts": str(line.max_restarts) if "max_restarts" in line.given else "not given",
         "--in-place": "given" if line.extra.get("in_place") else "not given",
+        "--keep-batch-of": str(line.extra.get("keep_batch_of", "not given")),
         "--no-standby": "given" if line.extra.get("no_standby") else "not given",
         "--fail-on-warning": "given" if line.extra.get("fail_on_warning") else "not given",
         "--hooks-off": line.extra.get("hooks_off") or "not given",

@@ -52,6 +52,26 @@ class Storing(StrEnum):
     FAILED = "failed"
 
 
+class BatchKeeper(StrEnum):
+    """What keeps a script's global batch on another number of ranks."""
+
+    SCRIPT = ""
+    """Nothing of DistroML's, so it stays only if the script divides its batch by the number of ranks."""
+    ACCUMULATION = "accumulation"
+    WIDTH = "width"
+    """The loaders' batches are widened or narrowed, as ``--keep-batch-of`` asks."""
+
+
+class Resizing(Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True):
+    """How a script's memory snapshot would go on with another number of ranks."""
+
+    obstacle: Obstacle | None = None
+    """Why it could not."""
+    global_batch: int = 0
+    """The samples in a step over all ranks, or 0 if that is unknown."""
+    keeper: BatchKeeper = BatchKeeper.SCRIPT
+
+
 class Writing(Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True):
     """The cost of writing one node's part of a script's state."""
 
@@ -163,3 +183,13 @@ class ScriptFact(Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True
     """The plan that the rank follows. Workers of release 0.5.0 report none."""
     moves_data: bool = False
     """Whether the script reads or writes much without making steps, as in a save or a download."""
+    resizing: Resizing | None = None
+    """None unless the run may change its number of ranks, and the script has taken a memory snapshot."""
+    is_elastic: bool = False
+    """Whether the script uses ``distroml.elastic``, whose survivors go on with any number of ranks."""
+
+    @property
+    def can_resize(self) -> bool:
+        """Whether another number of ranks would go on from a current memory snapshot."""
+        has_snapshot = self.recovery in (Recovery.MEMORY, Recovery.SURVIVORS) and not self.risk
+        return has_snapshot and self.resizing is not None and self.resizing.obstacle is None

@@ -88,6 +88,11 @@ _DISTROML_RUN: Final = _TORCHRUN | _options(
         "leave it out, since the cluster stores the state with the job when that is stopped or moved",
     ),
     (
+        "--keep-batch-of=",
+        Effect.REFUSED,
+        "leave it out, since a job's state is not used with another number of ranks",
+    ),
+    (
         "--fail-on-warning",
         Effect.REFUSED,
         "leave it out, and have a webhook report the job's anomalies",

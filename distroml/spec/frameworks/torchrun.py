@@ -241,6 +241,7 @@ OWN_OPTIONS: Final = (
     Option("state-from", str),
     Option("keep-every-n-steps", _count, "a number of steps"),
     Option("accept-changes"),
+    Option("keep-batch-of", _count, "a number of ranks"),
     Option("requeue"),
     Option("spares", _count, "an integer of 0 or more"),
     Option("on-restart", str),

@@ -22,6 +22,7 @@ from distroml.common.host.process_tree import descendants_of
 from distroml.common.text.losses import MAX_KINDS
 from distroml.errors import InvalidSpec
 from distroml.model.layout.obstacles import NotWarm, Obstacle
+from distroml.model.layout.script_facts import Resizing
 from distroml.model.layout.script_plan import Front, Observed
 from distroml.runtime.script.inside import fronts
 from distroml.runtime.script.inside.injected import line
@@ -192,6 +193,7 @@ class Program:
         self.snapshot_interval: int | None = None
         """The interval reported by ``InMemory``, or None unless the script restarts from memory."""
         self.rereading_s, self.is_interval_estimate = 0, False
+        self.resizing: Resizing | None = None
         self.observed = Observed()
         self.code: dict[str, Imported] = {}
         """The first version of each file that its processes have imported, by name."""
@@ -382,6 +384,12 @@ class Program:
                 self.snapshot_interval = message.every_n_steps
                 self.rereading_s = message.rereading_s
                 self.is_interval_estimate = message.is_estimate
+            elif isinstance(message, pipe.Resizable):
+                self.resizing = Resizing(
+                    obstacle=pipe.received(message.obstacle),
+                    global_batch=message.global_batch,
+                    keeper=message.keeper,
+                )
             elif isinstance(message, pipe.Observes):
                 self.observed = Observed(message.front, message.name, message.sharding)
             elif isinstance(message, pipe.Elastic):

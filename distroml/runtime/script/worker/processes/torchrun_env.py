@@ -16,11 +16,13 @@ from distroml.runtime.control.protocol import FILLED_IN
 from distroml.runtime.datasets.cache.address import variables_of
 from distroml.runtime.script.inside import deadline
 from distroml.runtime.script.inside.injected.line import (
+    BATCH_RANKS,
     FROM_MEMORY,
     HIDES_FILES,
     IN_PLACE,
     JOINS,
     REHEARSES,
+    RESIZES,
 )
 from distroml.spec.gpus import VISIBLE_GPUS
 
@@ -69,12 +71,14 @@ def command(words: Sequence[str], python: str) -> list[str]:
 def inherited(environ: Mapping[str, str], python: str) -> dict[str, str]:
     """Return the node's environment without DistroML's own variables, with ``python``'s folder on ``PATH``."""
     internal = {
+        BATCH_RANKS,
         FILLED_IN,
         FROM_MEMORY,
         HIDES_FILES,
         IN_PLACE,
         JOINS,
         REHEARSES,
+        RESIZES,
         *LATE,
         *environ.get(FILLED_IN, "").split(","),
     }

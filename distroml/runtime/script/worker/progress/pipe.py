@@ -29,6 +29,7 @@ from distroml.model.jobs.evidence.replicas import (
 from distroml.model.jobs.evidence.warnings import NotFinite, Pace
 from distroml.model.layout import obstacles
 from distroml.model.layout.obstacles import Obstacle
+from distroml.model.layout.script_facts import BatchKeeper
 from distroml.model.layout.script_plan import Front
 from distroml.runtime.script.inside.injected.line import BELL
 from distroml.runtime.script.inside.log import LAST_STEP
@@ -244,6 +245,14 @@ class InMemory(News, frozen=True):
     """How long a restart would read data again to reach this snapshot."""
     is_estimate: bool = False
     """Whether the interval has yet to be measured."""
+
+
+class Resizable(News, frozen=True):
+    """How the script's snapshot would go on with another number of ranks. The fields are as in ``Resizing``."""
+
+    obstacle: _Told | None
+    global_batch: _Step
+    keeper: BatchKeeper
 
 
 class Counted(News, frozen=True):

@@ -63,6 +63,8 @@ class RecoveryEvidence:
             has_loop=program.has_loop,
             other_save=other,
             plan=_plan(program, fact),
+            resizing=program.resizing,
+            is_elastic=program.elastic_loop is not None,
         )
 
     def _assess(
