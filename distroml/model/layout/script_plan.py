@@ -43,6 +43,13 @@ class Options(NamedTuple):
     keeps_state: bool
     """Whether the state is to outlive the processes, in a state directory or with a cluster's job."""
     ranks: int
+    may_resize: bool = False
+    """Whether the run may go on with another number of ranks."""
+
+    @property
+    def needs_snapshots(self) -> bool:
+        """Whether the state must be found where no survivor can give it: in a later run, or on other ranks."""
+        return self.keeps_state or self.may_resize
 
 
 class Observed(Struct, frozen=True, gc=False, omit_defaults=True):
@@ -70,7 +77,7 @@ class Plan(Struct, frozen=True, gc=False):
 def plan_of(options: Options, observed: Observed) -> Plan:
     """Return the best way of restoring that the options allow and the script supports.
 
-    No option ever leads to a weaker plan: ``in_place`` and ``keeps_state`` only open ways.
+    No option ever leads to a weaker plan: ``in_place``, ``keeps_state`` and ``may_resize`` only open ways.
     """
     uses = f"it uses {observed.name or 'a framework'}"
     if observed.obstacle:
@@ -86,7 +93,8 @@ def plan_of(options: Options, observed: Observed) -> Plan:
     if observed.sharding:
         return Plan(Restore.ROLLBACK, f"it uses {observed.sharding}", takes_snapshots=True)
     if options.ranks > 1:
-        return Plan(Restore.REPLAY, f"{uses} with --in-place", takes_snapshots=options.keeps_state)
-    if options.keeps_state:
+        reason = f"{uses} with --in-place"
+        return Plan(Restore.REPLAY, reason, takes_snapshots=options.needs_snapshots)
+    if options.needs_snapshots:
         return Plan(Restore.ROLLBACK, "it has only one rank", takes_snapshots=True)
     return Plan(Restore.RESTART, "it has only one rank, so none would survive")

@@ -37,6 +37,7 @@ ROLLS_BACK = ScriptFact(recovery=Recovery.MEMORY, copy_every_n_steps=8, plan=pla
         ),
         (Options(True, False, 1), TRAINER, "restart", "only one rank"),
         (Options(True, True, 1), TRAINER, "rollback", "only one rank"),
+        (Options(True, False, 1, may_resize=True), TRAINER, "rollback", "only one rank"),
     ],
 )
 def test_the_plan_and_its_reason(options, observed, restore, reason):
@@ -44,11 +45,16 @@ def test_the_plan_and_its_reason(options, observed, restore, reason):
     assert (plan.restore, reason in plan.reason) == (restore, True), plan
 
 
+def test_a_replay_takes_snapshots_if_the_number_of_ranks_may_change():
+    assert not plan_of(IN_PLACE, TRAINER).takes_snapshots
+    assert plan_of(IN_PLACE._replace(may_resize=True), TRAINER).takes_snapshots
+
+
 def test_an_option_never_gives_a_weaker_plan():
     strength, either = [*Restore].index, (False, True)
     scripts = product(Front, [""], ("", "FSDP"), (None, Obstacle("it has a hook")))
     for fields, *given, added in product(
-        scripts, either, either, (1, 2), ("in_place", "keeps_state")
+        scripts, either, either, (1, 2), ("in_place", "keeps_state", "may_resize")
     ):
         options, observed = Options(*given), Observed(*fields)
         before, after = (

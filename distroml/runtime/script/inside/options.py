@@ -11,7 +11,7 @@ from distroml.runtime.script.inside.injected import line
 
 def options_in(environ: Mapping[str, str]) -> Options:
     keeps_state, ranks = bool(environ.get(line.STATE_SOCKET)), int(environ.get("WORLD_SIZE", "1"))
-    return Options(line.IN_PLACE in environ, keeps_state, ranks)
+    return Options(line.IN_PLACE in environ, keeps_state, ranks, bool(environ.get(line.RESIZES)))
 
 
 def has_elastic() -> bool:

@@ -1,4 +1,4 @@
-"""Replay for a framework whose state is also kept beyond the run. Without that, replay's ``session`` serves alone."""
+"""Replay for a framework whose state must also outlast all its processes. Without that, replay's ``session`` serves alone."""
 
 from __future__ import annotations
 

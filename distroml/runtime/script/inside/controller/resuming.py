@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any, NamedTuple
 
 from distroml.model.layout.obstacles import NotResumed
+from distroml.runtime.script.inside.options import options_in
 from distroml.runtime.script.inside.restore.rollback.blobs.tensors import State
 from distroml.runtime.script.inside.restore.rollback.training import Training
 from distroml.runtime.script.inside.state.edits import schedules
@@ -45,7 +47,8 @@ def recover(training: Training, own_save: OwnSave) -> Place | None:
     If a marked loop has taken the snapshot and may follow, the training is closed.
     """
     training.verifier.watch_loaders()
-    training.recover(training.agree(_step_of(own_save), min) if training.keeps_state else 0)
+    may_lag = training.keeps_state or options_in(os.environ).may_resize
+    training.recover(training.agree(_step_of(own_save), min) if may_lag else 0)
     if training.label is None:
         return None
     if not training.is_of_framework:

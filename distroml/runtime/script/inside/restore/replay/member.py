@@ -38,7 +38,8 @@ from distroml.runtime.script.inside.groups.worker_link import (
     place_in_environment,
 )
 from distroml.runtime.script.inside.injected.hooks.imports import awaited_by
-from distroml.runtime.script.inside.injected.line import AMONG_SURVIVORS, LAUNCHER, STATE_SOCKET
+from distroml.runtime.script.inside.injected.line import AMONG_SURVIVORS, LAUNCHER
+from distroml.runtime.script.inside.options import options_in
 from distroml.runtime.script.inside.restore.replay.collectives.journal import (
     OPENING,
     Entry,
@@ -94,7 +95,7 @@ class Member:
         No newcomer replays that boundary, so all ranks can begin there to exchange messages that no journal has.
         """
         self.all_keep_state = False
-        """Whether each rank of the last rendezvous has a writer for its state."""
+        """Whether each rank of the last rendezvous takes memory snapshots, for a writer or for other ranks."""
         self._obstacle: Obstacle | None = None
         """Why a failure would currently force a restart."""
         self._changed = threading.Condition()
@@ -332,7 +333,7 @@ class Member:
         group.open()
         met_at, transport = host_time(), Transport(group, group.ranks, "meeting")
         summary = self.holdings.standing(is_new=self._is_new, obstacle=self._obstacle)
-        keeps_state = bool(os.environ.get(STATE_SOCKET))
+        keeps_state = options_in(os.environ).needs_snapshots
         own = msgspec.structs.replace(summary, keeps_state=keeps_state), self.step
         # Between all pairs, as in every version, so that ranks of different versions can read it.
         messages = transport.peers.gather_directly(msgspec.msgpack.encode(own))
