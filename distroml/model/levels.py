@@ -68,7 +68,7 @@ INTRODUCED: Final[dict[int, str]] = {
     "incidents keep the evidence for their verdicts, scripts get warnings, and scripts have spares",
     19: "incidents keep the code of their cause, why no restart followed and what a restart appended to, "
     "lost time runs from the last step, a script restarts early if all of its ranks wait, spares are tried in turn, "
-    "and a script is warned if its ranks do not train one model",
+    "a script is warned if its ranks do not train one model, and a run grows from its memory snapshot",
 }
 
 
@@ -192,6 +192,8 @@ class Feature:
     """A script is warned if its ranks do not train one model on different data."""
     SPARES_IN_TURN: Final = 19
     """After a hang, a spare is tried in the place of a host, and that restart is no strike."""
+    GROWTH_FROM_MEMORY: Final = 19
+    """A script that is short of hosts ends with a memory snapshot, and goes on from it with more."""
 
 
 COMMANDS: Final[dict[str, int]] = {
@@ -262,6 +264,7 @@ COMMANDS: Final[dict[str, int]] = {
     "CommitState": 18,
     "DropStates": 18,
     "MarkFirstStep": 18,
+    "AskForRoom": 19,
     "RecordLooseFiles": 17,
     "RecordLooseCopy": 17,
     "CopyLooseFiles": 17,
@@ -431,6 +434,7 @@ FIELDS: Final[dict[str, int]] = {
     "EndEvidence.is_at_exit": 19,
     "FailGeneration.appended": 19,
     "FinishRun.appended": 19,
+    "Generation.room_asked_at": 19,
     "GroupProgress.has_started": 19,
     "GroupProgress.pending_bytes": 19,
     "Incident.appended": 19,

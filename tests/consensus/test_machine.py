@@ -218,6 +218,19 @@ def test_a_generation_is_vacated_while_it_trains_and_changes_no_more() -> None:
     assert log(vacate).outcome.error == "stale-generation"
 
 
+def test_only_a_scripts_present_generation_is_asked_for_room() -> None:
+    ask = c.AskForRoom(job_id="job-1", generation=1, reason="the run grows")
+    assert running(Log())(ask).outcome.error == "wrong-status"
+    log = running(Log(), script="train.py")
+    log.ok(ask, at=70.0)
+    assert (log.job().generation.room_asked_at, log.job().generation.vacated) == (70.0, False)
+    log.ok(c.AskForRoom(job_id="job-1", generation=1, reason="it stays", is_withdrawn=True))
+    assert log.job().generation.room_asked_at is None
+    log.ok(fail("job-1", 1))
+    log.ok(form("job-1", 2, members("a", "b")))
+    assert log(ask).outcome.error == "stale-generation"
+
+
 def test_a_generation_that_is_about_to_change_is_not_vacated() -> None:
     log = running(Log())
     log.ok(form("job-1", 2, members("a", "b", "b"), planned=True, joining=(2,)))
@@ -1056,6 +1069,12 @@ COMMANDS = st.one_of(
     ),
     st.builds(
         lambda j, g: c.VacateGeneration(job_id=j, generation=g, reason="r"), _JOB, _GENERATION
+    ),
+    st.builds(
+        lambda j, g, w: c.AskForRoom(job_id=j, generation=g, reason="r", is_withdrawn=w),
+        _JOB,
+        _GENERATION,
+        st.booleans(),
     ),
 )
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from distroml.cli.report.verdicts import COLUMNS, INDENT, verdict_of, wrapped
 from distroml.common.text.quantities import counted, duration, first_of
-from distroml.model.jobs.evidence.causes import REFUSALS, Refusal
+from distroml.model.jobs.evidence.causes import REFUSALS, CauseCode, Refusal
 from distroml.model.jobs.evidence.sentences import code_in, refusal_in
 from distroml.model.jobs.evidence.warnings import Course
 
@@ -159,7 +159,12 @@ def _totals(job: JobView, incidents: Sequence[IncidentView], timeline: TimelineV
     if job["started_at"] and until:
         lasted = datetime.fromisoformat(until) - datetime.fromisoformat(job["started_at"])
         text += f" {'and' if text else 'after'} {duration(lasted.total_seconds())}"
-    if restarts := _restarts(job, incidents):
+    growths = sum(
+        cause_code(incident) == CauseCode.GROWS and incident["next_generation"] is not None
+        for incident in incidents
+    )
+    counts = {"restart": _restarts(job, incidents, growths), "growth": growths}
+    if stops := " and ".join(counted(count, what) for what, count in counts.items() if count):
         losses = timeline["losses"] if timeline else []
         steps = round(sum(loss["steps"] for loss in losses))
         lost = [counted(steps, "step")] if steps else []
@@ -169,15 +174,13 @@ def _totals(job: JobView, incidents: Sequence[IncidentView], timeline: TimelineV
                 lost_s = round(lost_s - (failure["lost_s"] or 0.0), 2)
         if lost_s > 0:
             lost.append(duration(lost_s))
-        text += f"; {counted(restarts, 'restart')}" + (
-            f" cost {' and '.join(lost)}" if lost else ""
-        )
+        text += f"; {stops}" + (f" cost {' and '.join(lost)}" if lost else "")
     return text
 
 
-def _restarts(job: JobView, incidents: Sequence[IncidentView]) -> int:
+def _restarts(job: JobView, incidents: Sequence[IncidentView], growths: int) -> int:
     recoveries = sum(incident["next_generation"] is not None for incident in incidents)
-    return max(recoveries, job["restarts"] - (job["status"] == "FAILED"))
+    return max(recoveries - growths, job["restarts"] - (job["status"] == "FAILED"))
 
 
 def _entry(incident: IncidentView, timeline: TimelineView | None) -> str:

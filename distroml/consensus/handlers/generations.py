@@ -235,6 +235,15 @@ def _vacate_generation(
     return with_reason(state, job, context, command.reason, generation=generation)
 
 
+def _ask_for_room(state: ClusterState, context: Context, command: c.AskForRoom) -> Change:
+    job = current_job(state, command.job_id, command.generation, *_TRAINING)
+    assert job.generation is not None  # its number was just compared with one that is >= 1
+    if job.spec.script is None:
+        raise Refused("wrong-status", f"job '{job.job_id}' runs no script")
+    generation = replace(job.generation, room_asked_at=None if command.is_withdrawn else context.at)
+    return with_reason(state, job, context, command.reason, generation=generation)
+
+
 def _mark_running(state: ClusterState, context: Context, command: c.MarkRunning) -> Change:
     statuses = (S.STARTING, S.STOPPING, *_TRAINING)
     job = current_job(state, command.job_id, command.generation, *statuses)
@@ -459,6 +468,7 @@ HANDLERS: Final[Handlers] = {
     c.FormGeneration: _form_generation,
     c.PlaceSpares: _place_spares,
     c.VacateGeneration: _vacate_generation,
+    c.AskForRoom: _ask_for_room,
     c.MarkRunning: _mark_running,
     c.MarkStepped: _mark_stepped,
     c.MarkFirstStep: _mark_first_step,

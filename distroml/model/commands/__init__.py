@@ -31,6 +31,7 @@ from distroml.model.commands.checkpoints import (
 from distroml.model.commands.cluster import ClusterCommand, RaiseLevel, RegisterNode, SetNodeStatus
 from distroml.model.commands.datasets import DatasetCommand
 from distroml.model.commands.generations import (
+    AskForRoom,
     FailGeneration,
     Failure,
     FinishRun,
@@ -72,6 +73,7 @@ __all__ = [
     "MAX_ENTRY_BYTES",
     "AbandonCheckpoint",
     "AnyCommand",
+    "AskForRoom",
     "BeginCheckpoint",
     "CancelJob",
     "Command",

@@ -110,6 +110,18 @@ class VacateGeneration(Command, frozen=True, gc=False, kw_only=True):
     """See ``Generation.leaving``."""
 
 
+class AskForRoom(Command, frozen=True, gc=False, kw_only=True):
+    """Ask a script's ranks to end with a memory snapshot at a step boundary, so that the next generation has more hosts.
+
+    Unlike a vacated generation, it trains on as usual until then, and the request can be withdrawn.
+    """
+
+    job_id: str
+    generation: int
+    reason: str
+    is_withdrawn: bool = False
+
+
 class LimitRun(Command, frozen=True, gc=False, kw_only=True):
     """Make a run that has exceeded its time limit save its state at the next step boundary and exit."""
 
@@ -135,6 +147,7 @@ GenerationCommand = (
     | PlaceSpares
     | FailGeneration
     | VacateGeneration
+    | AskForRoom
     | LimitRun
     | FinishRun
 )

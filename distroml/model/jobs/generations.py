@@ -70,6 +70,8 @@ class Generation(Struct, frozen=True, gc=False, kw_only=True):
     """When ``awaits_step`` ended."""
     leaving: tuple[int, ...] = ()
     """The only ranks of a vacated script that end, because spares are warm for them. If empty, all end."""
+    room_asked_at: float | None = None
+    """When a script's ranks were asked to end with a memory snapshot, so that the run can grow; None unless they are."""
 
     @property
     def rank_locations(self) -> tuple[Location, ...]:

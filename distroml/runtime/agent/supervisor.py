@@ -359,6 +359,8 @@ class Supervisor:
             )
         elif job.has_pending_save:
             local.send_save(job.save_request)
+        is_asked = job.generation is not None and job.generation.room_asked_at is not None
+        local.send_make_room(join.generation if is_asked else 0)
         if local.fact.anomalies:
             local.forget_anomalies(job.health)
         if local.fact.shards or local.fact.former:

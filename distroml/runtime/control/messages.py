@@ -460,6 +460,13 @@ class Vacate(Struct, frozen=True, tag=True, kw_only=True):
     """The only ranks of a script that end, copied from ``Generation``."""
 
 
+class MakeRoom(Struct, frozen=True, tag=True, kw_only=True):
+    """A request for a script to end with a memory snapshot at a step boundary, so that the run can grow."""
+
+    generation: int
+    """The generation whose scripts are asked, or 0 to withdraw the request."""
+
+
 class Rehearse(Struct, frozen=True, tag=True, kw_only=True):
     """A request for a script's spare to prepare for the place of a rank. It is resent when anything in it changes."""
 
@@ -563,6 +570,7 @@ ToWorker = (
     RendezvousKeys
     | Stop
     | Vacate
+    | MakeRoom
     | Rehearse
     | Join
     | Abort

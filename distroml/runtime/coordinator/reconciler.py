@@ -90,8 +90,10 @@ from distroml.runtime.coordinator.lifecycle.forming import (
     undo,
 )
 from distroml.runtime.coordinator.lifecycle.pausing import release_at_once, release_when_saved
+from distroml.runtime.coordinator.lifecycle.planned import room
 from distroml.runtime.coordinator.lifecycle.planned.migration import (
     ask_to_vacate,
+    end_when_room_is_made,
     end_when_vacated,
     has_no_successor,
 )
@@ -325,6 +327,9 @@ def _while_running(turn: Turn, job: Job, run: RunView) -> list[Decision]:
     leaves = run.generation.vacated or has_no_successor(turn, run)
     may_move = leaves or job.outgoing is not None or job.job_id in turn.changes
     evidence = evidence_of(turn, run, may_move=may_move)
+    if room.is_made(evidence):
+        return end_when_room_is_made(turn, run, evidence)
+    evidence = [sign for sign in evidence if not room.is_answer(sign)]
     if evidence and is_worth_waiting(turn, job, evidence):
         evidence = []
     if evidence and _only_joining(evidence) and _nobody_changed_over(run):

@@ -66,9 +66,15 @@ _BEGINNINGS: Final = {
     STORE_OUTDATED: CauseCode.STORE_OUTDATED,
     HOST_LEAVES: CauseCode.HOST_LEAVES,
     GROWS: CauseCode.GROWS,
+    MAKES_ROOM: CauseCode.GROWS,
     LEFT_EARLY: CauseCode.LEFT_EARLY,
 }
-PLANNED: Final = (CauseCode.WARM_FAILED, CauseCode.SETUP_REPEATED, CauseCode.SPOILED)
+PLANNED: Final = (
+    CauseCode.WARM_FAILED,
+    CauseCode.SETUP_REPEATED,
+    CauseCode.SPOILED,
+    CauseCode.GROWS,
+)
 """The ends that DistroML gives a script in order to start it again, and for which the script is not at fault."""
 _OF_HANGS: Final = {
     "a wait for other ranks has timed out": CauseCode.TIMEOUT,

@@ -69,6 +69,8 @@ class LocalWorker:
         self.stop_sent = False
         self._vacated = 0
         """The generation of the last ``Vacate`` request sent."""
+        self._room_sent = 0
+        """The generation of the last ``MakeRoom`` request sent."""
         self._deadline_s = -math.inf
         """The deadline of the last ``Vacate`` request sent."""
         self.killed_at_s: float | None = None
@@ -134,6 +136,7 @@ class LocalWorker:
         if before is not None:
             before.close()
         self.stop_sent, self._vacated, self._aborted, self._save_sent = False, 0, 0, (0, 0)
+        self._room_sent = 0
         self._told_committed = self._told.checkpoint if self._told else None
         self._keys_sent.clear()
         if self._told is not None and self._told.generation > hello.generation:
@@ -393,6 +396,12 @@ class LocalWorker:
         if self.link is not None and self._rehearse_sent != order:
             self._rehearse_sent = order
             self.link.send(order)
+
+    def send_make_room(self, generation: int) -> None:
+        """Tell a script's worker which generation is to end so that the run can grow, or 0 for none, unless it knows."""
+        if self.link is not None and self._room_sent != generation:
+            self._room_sent = generation
+            self.link.send(control.MakeRoom(generation=generation))
 
     def send_vacate(
         self, generation: int, notice_s: float | None, now_s: float, leaving: tuple[int, ...] = ()

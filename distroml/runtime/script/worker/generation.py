@@ -153,6 +153,7 @@ class Membership:
         self._survival: Survival = Survival(
             self._join, self._manager, self._relay, self.progress, self._kill, in_place=in_place
         )
+        self._ranks_before: int = before._join.world_size if before else join.world_size
         self.status = Status(
             context.link, join.generation, left_at, holds_state=self._survival.holds_state
         )
@@ -277,7 +278,7 @@ class Membership:
             rank_info_of, join, self._context.plan.spec, offers[0].store, offers
         )
         is_warm = warm.settle(join, offers, self._while_preparing, self._kill)
-        offers, script_join = self._survival.decide(offers)
+        offers, script_join = self._survival.decide(offers, self._ranks_before)
         server = offers[join.nodes.index(self._context.plan.node)].files if join.nodes else ""
         place = Handover(server=server, role=role, local_rank=script_join.local_rank)
         self._publisher = Publisher(run, join.rank, place) if self._manager.wants_standby else None
@@ -430,6 +431,7 @@ class Membership:
                 self._check_options()
             if broken := self._relay.broken or program.link_error:
                 return Departure(broken)
+            program.ask_for_room(context.orders.should_make_room(self._join.generation))
             if context.orders.should_stop(self._join.generation):
                 return self._stop_gracefully(program, observer)
             if self._carrier is not None:

@@ -17,6 +17,7 @@ the state. One that restarts from memory stores its snapshot, or carries it (``c
 train on while spares rehearse as the ranks that leave (``successors``).
 
 A script on whole nodes, as under ``distroml-run --nnodes MIN:MAX``, also grows this way, right after a save of its own.
+One whose memory snapshot fits another number of ranks needs none (``room``).
 """
 
 from __future__ import annotations
@@ -40,8 +41,8 @@ from distroml.runtime.coordinator.gpu_allocation.pools import need_of
 from distroml.runtime.coordinator.health.hosts import asked_to_move
 from distroml.runtime.coordinator.lifecycle.completion import final_checkpoint_problem
 from distroml.runtime.coordinator.lifecycle.failing import fail_generation, verdict_against
-from distroml.runtime.coordinator.lifecycle.failure_cause import Blame, ranks_text
-from distroml.runtime.coordinator.lifecycle.planned import successors
+from distroml.runtime.coordinator.lifecycle.failure_cause import Blame, Evidence, ranks_text
+from distroml.runtime.coordinator.lifecycle.planned import room, successors
 from distroml.runtime.coordinator.lifecycle.planned.resizing import (
     is_settled,
     room_elsewhere,
@@ -91,8 +92,8 @@ def has_no_successor(turn: Turn, run: RunView) -> bool:
     hosts = _open_to(turn, run, staying)
     if spec.resources.one_node:
         held = Counter(member.node for member in staying)
-        room = (host.free + held[host.node] for host in hosts if not host.closed)
-        return max(room, default=0) >= spec.resources.fewest
+        slots = (host.free + held[host.node] for host in hosts if not host.closed)
+        return max(slots, default=0) >= spec.resources.fewest
     if spec.topology.required:
         hands_over = spec.script is None and len(members) > 1
         if (
@@ -255,9 +256,7 @@ def end_when_vacated(
     if _is_short(turn, run) and turn.survey.evicting.isdisjoint(
         m.node for m in run.generation.members
     ):
-        return fail_generation(
-            turn, run, _without_blame(turn, run, _growth(turn, run) or GROWS, CauseCode.GROWS), []
-        )
+        return _end_to_grow(turn, run)
     if run.job.spec.script is not None:
         reason = f"{_left(turn, run)}; its script starts again elsewhere"
         if parts := state_for(run.job).parts:
@@ -304,18 +303,21 @@ def _grow(turn: Turn, run: RunView) -> list[Decision]:
         return []
     facts = [run.ranks[member.rank] for member in members if member.rank in run.ranks]
     scripts = [fact.script for fact in facts if fact.script and fact.phase is WorkerPhase.TRAINING]
-    if len(scripts) < len(members) or not (reason := _growth(turn, run)):
+    if len(scripts) < len(members):
         return []
+    if not (joining := _joining(turn, run)):
+        return room.withdraw(run, "the host that was to join has gone")
+    reason = _growth(run, joining)
     if job.incidents and job.incidents[-1].cause.error == reason:
         return []  # that was tried, and the placement did not take those nodes
-    # Only distroml.elastic carries its state into a larger world; memory snapshots do not fit one.
-    if all(script.recovery is Recovery.SURVIVORS for script in scripts):
+    if all(_keeps_processes(script, in_place=job.spec.in_place) for script in scripts):
         has_state = all(fact.marks.stepped_at is not None for fact in facts)
-        return (
-            fail_generation(turn, run, _without_blame(turn, run, reason, CauseCode.GROWS), [])
-            if has_state
-            else []
-        )
+        return _end_to_grow(turn, run) if has_state else []
+    if not room.can_be_made(turn, run):
+        if withdrawal := room.withdraw(run, "more ranks could not go on from its snapshot"):
+            return withdrawal
+    elif not room.is_overdue(turn, run):
+        return room.ask(turn, run, joining, reason)
     if any(_ignores_saves(script, job.spec.on_restart) for script in scripts):
         return []
     if not any(_has_just_saved(turn, run, m.node, run.ranks[m.rank]) for m in members):
@@ -326,16 +328,36 @@ def _grow(turn: Turn, run: RunView) -> list[Decision]:
     return [Decision(action=command, reason=reason)]
 
 
-def _growth(turn: Turn, run: RunView) -> str:
-    """Describe the nodes that the next generation would add, or return an empty string."""
+def end_when_room_is_made(turn: Turn, run: RunView, evidence: Sequence[Evidence]) -> list[Decision]:
+    """End a generation whose scripts exit with a memory snapshot, once all have."""
+    return [] if room.awaits_exits(turn, run, evidence) else _end_to_grow(turn, run)
+
+
+def _end_to_grow(turn: Turn, run: RunView) -> list[Decision]:
+    reason = _growth(run, _joining(turn, run))
+    return fail_generation(turn, run, _without_blame(turn, run, reason, CauseCode.GROWS), [])
+
+
+def _keeps_processes(script: ScriptFact, *, in_place: bool) -> bool:
+    """Return whether a script's survivors carry its state into a larger world. Those of a framework cannot."""
+    return script.recovery is Recovery.SURVIVORS and (script.is_elastic or not in_place)
+
+
+def _joining(turn: Turn, run: RunView) -> list[str]:
+    """Return the nodes that the next generation would add."""
     members, wanted = run.generation.members, run.job.spec.resources
     own, hosts = Counter(member.node for member in members), _open_to(turn, run, members)
     free = {host.node: host.slots for host in hosts if not host.closed and host.free >= host.slots}
     nodes = line_up({**free, **own}, list(own), wanted.workers, wanted.nodes)
-    joining = [node for node in nodes if node not in own]
-    return (
-        f"{GROWS} from {len(own)} to {len(nodes)} hosts, with {named(joining)}" if joining else ""
-    )
+    return [node for node in nodes if node not in own]
+
+
+def _growth(run: RunView, joining: Sequence[str]) -> str:
+    """Describe the change for which a generation ends."""
+    if not joining:
+        return f"{GROWS} no further, since the host that was to join has gone"
+    count = len({member.node for member in run.generation.members})
+    return f"{GROWS} from {count} to {count + len(joining)} hosts, with {named(joining)}"
 
 
 def _without_blame(

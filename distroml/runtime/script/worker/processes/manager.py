@@ -101,6 +101,13 @@ class ProcessManager:
             return self.launcher.greeting.ranks[0].variables.get(switches.VARIABLE, "")
         return (os.environ | variables_of(self._plan.spec.env)).get(switches.VARIABLE, "")
 
+    @property
+    def may_resize(self) -> bool:
+        """Whether the run may go on from its snapshot with another number of ranks."""
+        return (
+            self.launcher is not None and line.RESIZES in self.launcher.greeting.ranks[0].variables
+        )
+
     def _is_on(self, feature: str) -> bool:
         return feature not in switches.turned_off(self._hooks_off)
 
@@ -389,6 +396,7 @@ class ProcessManager:
         defaults = torchrun_env.for_recovery(in_place=self._plan.spec.in_place)
         aliases = launcher.greeting.aliases
         rank_variables |= {alias: rank_variables[name] for alias, name in aliases.items()}
+        of_size = torchrun_env.of_size(aliases) if self.may_resize else ()
         return Launch(
             own.command,
             defaults
@@ -401,7 +409,8 @@ class ProcessManager:
             self.view,
             streams=launcher.streams,
             ignored_signals=launcher.greeting.ignored_signals,
-            of_place=torchrun_env.of_place(aliases),
+            of_place=tuple(dict.fromkeys(torchrun_env.of_place(aliases) + of_size)),
+            of_size=of_size,
         )
 
     def launch_of(self, join: Join) -> Launch:

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from distroml.runtime.control.messages import (
     Abort,
     Join,
+    MakeRoom,
     Rehearse,
     RendezvousKeys,
     Stop,
@@ -36,7 +37,7 @@ class Orders:
         self._changed = threading.Condition()
         self._newest: Join | None = None
         self._over = 0
-        self._vacated = 0
+        self._vacated = self._makes_room = 0
         self._deadlines_s: dict[int, float] = {}
         self._keys: dict[str, bytes] = {}
         self.stops = False
@@ -66,6 +67,8 @@ class Orders:
                     if notice_s is not None:
                         self._deadlines_s = {generation: time.monotonic() + grace_within(notice_s)}
                     self._vacated, self._leaving = generation, message.leaving
+                case MakeRoom(generation=generation):
+                    self._makes_room = generation
                 case Rehearse():
                     self.rehearse = message
                 case RendezvousKeys(keys=keys):
@@ -111,6 +114,10 @@ class Orders:
     def should_stop(self, generation: int) -> bool:
         """Return whether ``generation`` must shut down gracefully, because the run stops or resumes elsewhere."""
         return self.stops or self._vacated == generation
+
+    def should_make_room(self, generation: int) -> bool:
+        """Return whether the script of ``generation`` is to end with a snapshot, so that the run can grow. A stop comes first."""
+        return self._makes_room == generation and not self.should_stop(generation)
 
     def leaving(self, generation: int) -> tuple[int, ...]:
         """Return the ranks whose places warm spares take, if only these end with the vacated ``generation``."""

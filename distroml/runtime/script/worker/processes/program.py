@@ -70,6 +70,8 @@ class Launch(Struct, frozen=True):
     of_place: tuple[str, ...] = OF_PLACE
     """The names of these variables."""
     ignored_signals: tuple[int, ...] = ()
+    of_size: tuple[str, ...] = ()
+    """Those of them that follow the number of ranks, if that may change."""
 
     @property
     def view(self) -> View:
@@ -91,6 +93,10 @@ class Launch(Struct, frozen=True):
             name: value for name, value in self.environment.items() if name not in self.of_place
         }
         return msgspec.structs.replace(self, environment=known, is_placed=False)
+
+    def without(self, names: tuple[str, ...]) -> Launch:
+        """Return the launch of a standby process that learns these variables only at its release."""
+        return msgspec.structs.replace(self, of_place=names).unplaced() if names else self
 
 
 class StandbyOrders(Struct, frozen=True, kw_only=True):
@@ -194,6 +200,7 @@ class Program:
         """The interval reported by ``InMemory``, or None unless the script restarts from memory."""
         self.rereading_s, self.is_interval_estimate = 0, False
         self.resizing: Resizing | None = None
+        self._is_asked_for_room = False
         self.observed = Observed()
         self.code: dict[str, Imported] = {}
         """The first version of each file that its processes have imported, by name."""
@@ -271,6 +278,16 @@ class Program:
             self.link_error = ""
         with contextlib.suppress(BlockingIOError):  # it does not listen, and will be replaced
             os.write(self._orders, json.dumps([order, variables]).encode() + b"\n")
+
+    def ask_for_room(self, is_asked: bool) -> None:
+        """Ask the script to end with a snapshot at its next step boundary, or withdraw that. Nothing waits for it."""
+        if is_asked != self._is_asked_for_room:
+            with contextlib.suppress(OSError):  # the next poll tries again
+                if is_asked:
+                    self.file(line.GROW).touch()
+                else:
+                    self.file(line.GROW).unlink(missing_ok=True)
+                self._is_asked_for_room = is_asked
 
     def stand_by(self, noted: Path, code: Collection[str], holds: Sequence[Held] = ()) -> None:
         """Spawn the script as a standby process. It blocks before its first side effect.

@@ -42,12 +42,19 @@ OF_PLACE: Final = (
     *("JAX_PROCESS_ID", "KERAS_DISTRIBUTION_PROCESS_ID"),
 )
 """The variables that a spare learns only with its rank. It can tell its local rank, which libraries read early."""
+OF_SIZE: Final = ("WORLD_SIZE", "GROUP_WORLD_SIZE", "ROLE_WORLD_SIZE")
+"""The variables of ``distroml-run`` that change for all ranks when a run shrinks or grows."""
 _OTHER_FRAMEWORKS: Final = ("JAX_", "KERAS_", "TF_")
 
 
 def of_place(aliases: Mapping[str, str]) -> tuple[str, ...]:
     """Return the variables that a spare learns only with its rank, including a scheduler's other names for them."""
     return (*OF_PLACE, *(alias for alias, name in aliases.items() if name in OF_PLACE))
+
+
+def of_size(aliases: Mapping[str, str]) -> tuple[str, ...]:
+    """Return the variables that follow the number of ranks, including a scheduler's other names for them."""
+    return (*OF_SIZE, *(alias for alias, name in aliases.items() if name in OF_SIZE))
 
 
 def as_under_torchrun(variables: Mapping[str, str]) -> dict[str, str]:

@@ -78,10 +78,13 @@ class Survival:
         own = replace(self._join, local_rank=self._manager.local_rank)
         return self.holds_state and self._relay.is_parked_as(own)
 
-    def decide(self, offers: list[Offer]) -> tuple[list[Offer], Join]:
+    def decide(self, offers: list[Offer], ranks_before: int) -> tuple[list[Offer], Join]:
         """Decide which scripts continue, identically on all ranks, and kill this one if all must restart.
 
         Return the updated offers, and the rank assignment as the script should see it.
+
+        Args:
+            ranks_before: the size of this worker's last generation. No script outlasts a change (``keeps_script``).
         """
         if len(offers) > 1 and offers[0].store:
             self._comparison = versions.Comparison(offers[0].store)
@@ -96,9 +99,13 @@ class Survival:
         is_expected = self._join.has_kept_state or any(offer.has_fallen_back for offer in offers)
         if any(offer.survivor for offer in offers):
             self.is_newcomer, self._has_survivors = self._manager.program is None, True
+        elif self._join.rank == 0 and ranks_before != self._join.world_size:
+            say(f"distroml: all ranks restart, since their number changes from {ranks_before} to {self._join.world_size}")  # fmt: skip
         elif is_restart and self._join.rank == 0 and (obstacle or not is_expected):
             obstacle = obstacle or GivenUp.NO_SURVIVOR()
-            say(f"distroml: all ranks restart from what the script has saved: {obstacle}")
+            has_snapshots = self._manager.may_resize and any(offer.has_arenas for offer in offers)
+            source = "" if has_snapshots else " from what the script has saved"
+            say(f"distroml: all ranks restart{source}: {obstacle}")
         local_ranks = [offer.local_rank if offer.survivor else None for offer in offers]
         return offers, as_script_sees(self._join, local_ranks)
 

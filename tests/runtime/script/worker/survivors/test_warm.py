@@ -6,8 +6,9 @@ import pytest
 
 from distroml.model.layout.obstacles import Obstacle
 from distroml.runtime.script.worker.processes.addresses import LastStart, Offer
+from distroml.runtime.script.worker.processes.program import Launch
 from distroml.runtime.script.worker.progress.tracker import Saves
-from distroml.runtime.script.worker.survivors.warm import objection_of, why_restart
+from distroml.runtime.script.worker.survivors.warm import WarmRecovery, objection_of, why_restart
 
 
 def offer(last_start=None, **fields):
@@ -46,3 +47,20 @@ def test_a_script_objects_if_its_own_save_may_be_newer_than_the_snapshot(facts, 
         "has_saved_since_snapshot": False,
     }
     assert bool(objection_of(SimpleNamespace(**usual | facts))) == objects
+
+
+@pytest.mark.parametrize("ranks", [2, 4])
+def test_a_held_script_cannot_stay_with_another_number_of_ranks(ranks):
+    def launch_of(size):
+        return Launch(["python"], {"WORLD_SIZE": str(size)}, None)
+
+    program = SimpleNamespace(
+        launch=launch_of(4), can_stay=True, exit_code=lambda: None, order=lambda order: None
+    )
+    standby = SimpleNamespace(rehearsal=SimpleNamespace(program=None))
+    manager = SimpleNamespace(
+        program=program, standby=standby, launch_of=launch_of, await_shutdown=bool
+    )
+    warm = WarmRecovery(manager, None, None)
+    assert warm.hold(is_planned=True)
+    assert warm.offer(ranks) == (ranks == 4, None)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Set
 from pathlib import Path
 from typing import NamedTuple
 
@@ -32,6 +32,8 @@ MAX_HELD_BYTES = 8 * 2**20
 """The limit on the output of a standby process, which is held in files until its release."""
 MAX_HOLDS = 3
 """The number of standby processes that the kernel may hold in native code, each of which costs the imports again."""
+MIN_IMPORTED_SHARE = 0.9
+"""The share of the script's imports below which a standby process has had to wait too early."""
 _NOT_READY = "its standby process was not ready yet"
 
 
@@ -60,6 +62,8 @@ class StandbySlot:
         self.rehearsal = RehearsalSlot(root)
         self._is_rehearsal_due = self._has_told_unguarded = False
         self._holds: list[Held] = []
+        self._read_early: set[str] = set()
+        """The variables of the rank's place that the script needs before it has imported its libraries."""
 
     def new_rehearsal(self) -> RehearsalSlot:
         """Return a further slot for a spare, which ends its process or makes it this one's ``rehearsal``."""
@@ -97,11 +101,15 @@ class StandbySlot:
             has_stepped = activity.stepped_s is not None and is_due(running, activity)
             self.rehearsal.maintain(running, launch, has_stepped=has_stepped)
             self._is_rehearsal_due = self.rehearsal.is_due(launch)
+        launch = launch.without(withheld(launch, self._read_early))
         if self._program is not None and self._program.launch != launch:
-            self.dismiss(_NOT_READY)  # a survivor has another rank now
+            self.dismiss(_NOT_READY)  # a survivor has another rank now, or it is to know more
             self._starts = 0
         if self._program is not None:
+            was_ready = bool(self._program.waits_before)
             self._look(self._program)
+            if self._program is not None and not was_ready:
+                self._note_early_read(self._program, running)
         elif not self._wanted or not self._may_start:
             return
         elif not running.can_be_fenced:
@@ -183,6 +191,21 @@ class StandbySlot:
                     f"{program.waits_before}"
                 )
 
+    def _note_early_read(self, program: Program, running: Program) -> None:
+        """Have the next process told a variable for which this one waits with much left to import.
+
+        A restart at the same size is the commoner one, and must not pay for the others.
+        """
+        name = program.waits_before.removeprefix("asks for ")
+        if program.launch.is_placed or name not in program.launch.of_place:
+            return
+        if _count_imports(program) < MIN_IMPORTED_SHARE * _count_imports(running):
+            self._read_early.add(name)
+            log_line(
+                f"the script needs {name} before it has imported its libraries, so the next standby process gets "
+                "that, and cannot take over if it changes"
+            )
+
     def _replace_held(self, held: Held) -> None:
         """Have the next process stop short of an effect in native code.
 
@@ -205,6 +228,22 @@ class StandbySlot:
         self.dismiss(reason)
         self._starts, self._why_none = MAX_STARTS, reason
         log_line(f"this rank would start cold after a failure: {reason}")
+
+
+def withheld(launch: Launch, read_early: Set[str]) -> tuple[str, ...]:
+    """Return the variables that a rank's own standby process is not told, so that it can serve any number of ranks.
+
+    Libraries such as Lightning read the rank at their import. It then knows its place, and at least no size.
+    """
+    if not launch.of_size or not read_early.isdisjoint(launch.of_size):
+        return ()
+    return launch.of_size if read_early else launch.of_place
+
+
+def _count_imports(program: Program) -> int:
+    with contextlib.suppress(OSError):
+        return program.file(line.IMPORTS).read_bytes().count(b"\n")
+    return 0
 
 
 def _tell_unguarded(program: Program) -> None:
@@ -244,7 +283,7 @@ def is_due(running: Program, activity: Activity) -> bool:
 
 
 def _difference(prepared: Launch, wanted: Launch) -> str:
-    wanted = wanted if prepared.is_placed else wanted.unplaced()
+    wanted = wanted if prepared.is_placed else wanted.without(prepared.of_place)
     if changed := sorted(wanted.environment.items() ^ prepared.environment.items()):
         return f"the ranks have moved, and {changed[0][0]} is no longer what the standby process was given"
     if wanted.view != prepared.view:
