@@ -105,6 +105,15 @@ class Plan(TypedDict):
     takes_snapshots: NotRequired[bool]
 
 
+Sequel = Literal["ends", "resizes", "resizes_without_state", "spare", "waits"]
+
+
+class HostLoss(TypedDict):
+    sequel: Sequel
+    reason: str
+    advice: NotRequired[str]
+
+
 class Protection(TypedDict):
     loses: Loss
     save_step: int | None
@@ -116,6 +125,7 @@ class Protection(TypedDict):
     state_write: NotRequired[StateWrite | None]
     is_provisional: NotRequired[bool]
     plan: NotRequired[Plan | None]
+    host_loss: NotRequired[HostLoss | None]
 
 
 class Checked(TypedDict):

@@ -1,4 +1,4 @@
-"""Tells what a failure would cost a job, its plan, and the one change that improves it. Pure."""
+"""Tells what a failure would cost a job, its plan, the one change that improves it, and what losing a host would mean. Pure."""
 
 from __future__ import annotations
 
@@ -17,14 +17,32 @@ MAX_TIMES: Final = 3
 """How often the same assessment is told, if others come in between."""
 
 
+class _Topic:
+    """The record of which assessments of one question were told, and since when the present one holds."""
+
+    def __init__(self) -> None:
+        self._kind, self._since_s, self._told = "", 0.0, ""
+        self._times: Counter[str] = Counter()
+
+    def follow(self, text: str, now_s: float) -> bool:
+        """Note the present assessment, or "" if there is none, and return whether it is due."""
+        if (kind := kind_of(text)) != self._kind:
+            self._kind, self._since_s = kind, now_s
+        is_spent = self._times[kind] >= MAX_TIMES or self._times.total() >= MAX_TIMES * MAX_KINDS
+        return kind not in ("", self._told) and now_s - self._since_s >= SETTLED_S and not is_spent
+
+    def note_told(self) -> None:
+        self._told = self._kind
+        self._times[self._kind] += 1
+
+
 class Exposure:
     """A source of messages about a job's protection: one at first, and another whenever more than its figures change."""
 
     def __init__(self, columns: int) -> None:
         self._columns = columns
-        self._kind, self._since_s, self._told = "", 0.0, ""
+        self._failure, self._host_loss = _Topic(), _Topic()
         self._step, self._restore = 0, ""
-        self._times: Counter[str] = Counter()
         self._heard: deque[str] = deque(maxlen=MAX_KINDS)
 
     def overhear(self, text: str) -> None:
@@ -32,22 +50,26 @@ class Exposure:
         self._heard.append(text)
 
     def about(self, job: JobView | None, now_s: float) -> list[list[str]]:
-        """Return the message that is due, if any. ``job`` is None while it starts or recovers."""
+        """Return the messages that are due. ``job`` is None while it starts or recovers."""
         protection, before = job.get("protection") if job else None, self._step
         self._step = job["step"] if job else 0
-        is_known = protection is not None and not protection.get("is_provisional")
-        kind = kind_of(f"{protection['loses']} {protection['reason']}") if protection else ""
-        if not is_known or kind != self._kind:
-            self._kind, self._since_s = kind if is_known else "", now_s
-        if not (job and protection and self._kind) or now_s - self._since_s < SETTLED_S:
-            return []
-        is_spent = self._times[kind] >= MAX_TIMES or self._times.total() >= MAX_TIMES * MAX_KINDS
+        if protection and protection.get("is_provisional"):
+            protection = None
+        loss = protection.get("host_loss") if protection else None
+        text = f"{protection['loses']} {protection['reason']}" if protection else ""
+        is_due = self._failure.follow(text, now_s)
+        is_loss_due = self._host_loss.follow(loss["reason"] if loss else "", now_s)
         # Ranks that make no step may have failed already.
-        if kind == self._told or is_spent or 0 < self._step == before:
+        if not (job and protection) or 0 < self._step == before:
             return []
-        self._told = kind
-        self._times[kind] += 1
-        return [self._lines(protection, is_in_place=bool(job["spec"].get("in_place")))]
+        messages = []
+        if is_due:
+            self._failure.note_told()
+            messages.append(self._lines(protection, is_in_place=bool(job["spec"].get("in_place"))))
+        if loss and is_loss_due:
+            self._host_loss.note_told()
+            messages.append(wrapped(loss["reason"], self._columns) + self._advice(loss.get("advice", "")))  # fmt: skip
+        return messages
 
     def _lines(self, protection: Protection, *, is_in_place: bool) -> list[str]:
         plan = protection.get("plan")
@@ -68,10 +90,13 @@ class Exposure:
             self._restore = plan["restore"]
             text = plan_text(plan["restore"], plan["reason"], protection["reason"])
             lines += wrapped(f"{INDENT}Plan: {text}.", self._columns)
-        if self._is_news(advice := (protection.get("changes") or [protection["advice"]])[0]):
-            self._heard.append(advice)
-            lines += wrapped(f"{INDENT}{advice[:1].upper()}{advice[1:]}.", self._columns)
-        return lines
+        return lines + self._advice((protection.get("changes") or [protection["advice"]])[0])
+
+    def _advice(self, advice: str) -> list[str]:
+        if not self._is_news(advice):
+            return []
+        self._heard.append(advice)
+        return wrapped(f"{INDENT}{advice[:1].upper()}{advice[1:]}.", self._columns)
 
     def _is_news(self, clause: str) -> bool:
         return bool(clause) and not any(clause in text for text in self._heard)

@@ -6,6 +6,7 @@ entry and does not depend on which node coordinates.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from enum import StrEnum
 from typing import Annotated, Final
@@ -14,12 +15,20 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from distroml.common.text.losses import FROM_MEMORY, cost_text
+from distroml.common.text.quantities import counted
 from distroml.model import ASSIGNED, Generation, Job
 from distroml.model.datasets.task_jobs import is_dataset_job
 from distroml.model.layout.kept_state import state_for
-from distroml.model.layout.obstacles import Obstacle
+from distroml.model.layout.obstacles import Obstacle, one_of
 from distroml.model.layout.placement import layout_in
-from distroml.model.layout.script_facts import Recovery, Resumption, ScriptFact, StoredSave
+from distroml.model.layout.script_facts import (
+    BatchKeeper,
+    Recovery,
+    Resizing,
+    Resumption,
+    ScriptFact,
+    StoredSave,
+)
 from distroml.model.layout.script_plan import Plan, Restore
 from distroml.model.layout.state_writes import StateWrite, state_write_of
 from distroml.model.reports import WorkerFact
@@ -34,6 +43,7 @@ _NO_RESTARTS: Final = Obstacle(
     "the job would fail, since its max_restarts is 0", "raise max_restarts"
 )
 _NO_RESTARTS_OF_LAUNCHER: Final = Obstacle("the run would end", "leave out --max-restarts 0")
+_NOT_KNOWN_TO_FIT: Final = Obstacle("it has taken none yet that is known to fit other ranks")
 
 
 class Loss(StrEnum):
@@ -42,6 +52,25 @@ class Loss(StrEnum):
     NO_STEP = "no_step"
     STEPS_SINCE_SAVE = "steps_since_save"
     EVERYTHING = "everything"
+
+
+class Sequel(StrEnum):
+    """What a ``distroml-run`` would do after losing a host."""
+
+    SPARE = "spare"
+    WAITS = "waits"
+    RESIZES = "resizes"
+    """The run would go on with another number of ranks, and lose no more than after any other failure."""
+    RESIZES_WITHOUT_STATE = "resizes_without_state"
+    ENDS = "ends"
+
+
+class HostLoss(Struct, frozen=True):
+    """What losing a host would mean for a ``distroml-run`` on several hosts."""
+
+    sequel: Sequel
+    reason: Annotated[str, Meta(description="human-readable explanation")]
+    advice: Annotated[str, Meta(description="human-readable advice; may be empty")] = ""
 
 
 class Protection(Struct, frozen=True, kw_only=True):
@@ -85,6 +114,10 @@ class Protection(Struct, frozen=True, kw_only=True):
             description="how a failure now would restore a script's state; null for an adapter, until the ranks have shown it, and if the job would end"
         ),
     ] = None
+    host_loss: Annotated[
+        HostLoss | None,
+        Meta(description="null unless the job is a distroml-run that could go on without a host"),
+    ] = None
 
 
 def protection_of(job: Job, ranks: Sequence[WorkerFact]) -> Protection | None:
@@ -113,7 +146,11 @@ def protection_of(job: Job, ranks: Sequence[WorkerFact]) -> Protection | None:
     protection = _of_script(job.spec, generation, scripts, risk, _from_disk(job, scripts))
     protection = replace(protection, is_provisional=not (risk or is_settled(job, ranks)))
     costs = [script.writing for script in scripts if script.writing is not None]
-    return replace(protection, state_write=state_write_of(job.spec, costs))
+    return replace(
+        protection,
+        state_write=state_write_of(job.spec, costs),
+        host_loss=_host_loss(job, generation, scripts, protection),
+    )
 
 
 def first_risk(ranks: Sequence[WorkerFact]) -> Obstacle | None:
@@ -358,6 +395,80 @@ def _newest_step(saves: list[StoredSave]) -> int | None:
     return max(dated)[1] if dated else None
 
 
+# --- the hosts of distroml-run ---------------------------------------------------------------------------------
+
+
+def _host_loss(
+    job: Job, generation: Generation, scripts: list[ScriptFact], protection: Protection
+) -> HostLoss | None:
+    """Assess the loss of the host with the most ranks, given the ``protection`` against the failure of one worker."""
+    spec, hosts = job.spec, Counter(member.node for member in generation.members)
+    spares = Counter(spare.node for spare in generation.spares if spare.node not in hosts)
+    if not (scripts[0].is_launched and spec.max_restarts) or len(hosts) + len(spares) < 2:
+        return None
+    before, lost = hosts.total(), max(hosts.values())
+    fitting = [
+        count for count in spares.values() if count <= spec.resources.workers - before + lost
+    ]
+    after = before - lost + (lost if lost in fitting else max(fitting, default=0))
+    which = "a host" if lost == min(hosts.values()) else "its largest host"
+    # Idle hosts get spares only with standby processes, and are otherwise unknown to the job.
+    lead = f"if {which} were lost{'' if spec.standby else ' with no spare host waiting'}"
+    if after < spec.resources.fewest:
+        return HostLoss(Sequel.WAITS, f"{lead}, the run would wait for a replacement")
+    if len(hosts) == 1:
+        cost = _cost_of(_from_disk(job, scripts))
+        text = f"if its host were lost, a spare would take over, which would cost {cost}"
+        return HostLoss(Sequel.SPARE, text)
+    if after == before:
+        return HostLoss(Sequel.SPARE, f"{lead}, a spare would take over")
+    change = f"{'shrink' if after < before else 'grow'} from {before} to {counted(after, 'rank')}"
+    is_held = protection.plan is not None and protection.plan.restore is not Restore.RESTART
+    if not is_held or all(script.is_elastic for script in scripts):
+        return HostLoss(Sequel.RESIZES, f"{lead}, the run would {change}")
+    resizings = [script.resizing or Resizing(obstacle=_NOT_KNOWN_TO_FIT) for script in scripts]
+    if obstacle := one_of(resizing.obstacle for resizing in resizings):
+        return _without_state(spec, scripts, lead, change, obstacle)
+    batch, advice = _batch_after(resizings[0], before, after)
+    text = f"{lead}, the run would {change} and go on from its snapshot{batch}"
+    return HostLoss(Sequel.RESIZES, text, advice)
+
+
+def _without_state(
+    spec: JobSpec, scripts: list[ScriptFact], lead: str, change: str, obstacle: Obstacle
+) -> HostLoss:
+    """Assess a change in the number of ranks that neither the snapshot nor a saved state would outlast."""
+    if scripts[0].has_state_dir and not any(script.save or script.other_save for script in scripts):
+        text = f"{lead}, the run would end and leave its state in --state-dir: it cannot {change}, since {obstacle.reason}"
+        return HostLoss(Sequel.ENDS, text, obstacle.advice)
+    cost = _cost_of(_from_save(spec, scripts))
+    text = f"{lead}, that would cost {cost}: the run would {change} without its snapshot, since {obstacle.reason}"
+    return HostLoss(Sequel.RESIZES_WITHOUT_STATE, text, obstacle.advice)
+
+
+def _batch_after(resizing: Resizing, before: int, after: int) -> tuple[str, str]:
+    """Return a clause on the global batch of ``after`` ranks, with its punctuation in front, and advice."""
+    samples, keeper = resizing.global_batch, resizing.keeper
+    if samples % after:
+        return f"; a step has {samples:,} samples, which {after} ranks cannot share equally", ""
+    if keeper is BatchKeeper.WIDTH:
+        return ", with the same global batch by --keep-batch-of", ""
+    if keeper is BatchKeeper.ACCUMULATION:
+        doubt = f" if its batches divide among {after} ranks" if before % after else ""
+        return f", with the same global batch by accumulation{doubt}", ""
+    change = "the global batch would change"
+    if samples:
+        change = f"a step has {samples:,} samples, and would have {samples * after // before:,}"
+    return (
+        f"; {change} unless the script divides its batch by the number of ranks",
+        f"if it does not, add --keep-batch-of {before}",
+    )
+
+
+def _cost_of(protection: Protection) -> str:
+    return cost_text(protection.loses, protection.save_step, protection.reason)
+
+
 # --- both ------------------------------------------------------------------------------------------------------
 
 
@@ -402,7 +513,7 @@ def _with_node_loss(
         return protection
     if spec.checkpointing.replicas == 1 and restart.reason != _FROM_STATE_DIR:
         restart = _everything("checkpointing.replicas is 1", "")
-    cost = cost_text(restart.loses, restart.save_step, restart.reason)
+    cost = _cost_of(restart)
     reason = f"but all ranks are on node {node}, whose loss would cost {cost} ({restart.reason})"
     advice = "spread it over two nodes" + (" with --nodes 2" if spec.script else "")
     return _adding(protection, reason, advice)

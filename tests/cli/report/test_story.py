@@ -104,6 +104,21 @@ def test_the_cost_of_a_failure_is_told_once_with_one_change_and_again_when_it_ch
     }
 
 
+def test_the_loss_of_a_host_is_told_by_itself_and_only_when_it_changes():
+    shrinks = {"sequel": "resizes", "reason": "it would shrink to 2 ranks", "advice": "add a host"}
+    spare = {"sequel": "spare", "reason": "a spare would take over"}
+    losses = [shrinks, None, shrinks | {"reason": "it would shrink to 3 ranks"}, spare, shrinks]
+    story, told = begun(), {}
+    for at_s in range(50):
+        job = JOB | {"protection": UNSAVED | {"host_loss": losses[at_s // 10]}}
+        told[at_s] = text(story.about(job, None, at_s))
+    assert told.pop(4).endswith("Wrap its loops. it would shrink to 2 ranks Add a host.")
+    assert {at_s: said for at_s, said in told.items() if said} == {
+        34: "a spare would take over",
+        44: "it would shrink to 2 ranks",
+    }
+
+
 def test_the_cost_is_not_told_during_a_recovery_and_repeats_no_warning():
     story = begun()
     story.exposure.overhear("no snapshots: it has no save; wrap its loops")
