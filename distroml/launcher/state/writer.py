@@ -83,18 +83,20 @@ class Writer:
         """Write a snapshot, and return False if an older one is worth trying."""
         resumed, name, began_s = self.listener.resumed, self._to.name_of(label), time.monotonic()
         to = self._to._replace(resumed_step=resumed.step if resumed else None)
+        # A snapshot from before the run has shrunk or grown numbers its ranks differently.
+        is_alone = node.ranks >= set(range(label.rank_count))
         try:
             if any(state.name.step == label.step for state in to.sound_states()):
                 return True
             size_bytes = writing.write(to, node.arenas, label, node.ranks)
             writing_s = time.monotonic() - began_s
-            if self._missing(label, name, 0.0) and len(node.ranks) < label.rank_count:
+            if self._missing(label, name, 0.0) and not is_alone:
                 # This host may have the copies of one that is gone.
                 absent = self._missing(label, name, max(self._others_s, writing_s))
                 writing.write(to, node.arenas, label, absent)
             if absent := self._missing(label, name, 0.0):
                 ranks = first_of([*map(str, absent)], MAX_NAMED)
-                if len(node.ranks) < label.rank_count:
+                if not is_alone:
                     say(f"the state of step {label.step} lacks the part of rank {ranks} so far; {self.kept()}")  # fmt: skip
                 return False
             self._on_written(Written(name, size_bytes, writing_s))
@@ -104,7 +106,7 @@ class Writer:
             return False
         except DistroMLError as error:
             with suppress(DistroMLError):
-                if len(node.ranks) == label.rank_count:  # else other hosts may rely on them
+                if is_alone:  # else other hosts may rely on them
                     to.folder.discard_packs(name)
             say(f"the state of step {label.step} could not be written. {error.detail} {self.kept()}.")  # fmt: skip
         return True

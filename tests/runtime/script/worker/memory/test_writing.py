@@ -35,8 +35,8 @@ def blobs_of(rank, step, frozen=0):
 class Node:
     """The arenas of some of four ranks, which hold one snapshot."""
 
-    def __init__(self, ranks, step, frozen=0):
-        self.ranks, self.label = ranks, Label(1, step, step, 4, 0)
+    def __init__(self, ranks, step, frozen=0, generation=1, rank_count=4):
+        self.ranks, self.label = ranks, Label(generation, step, step, rank_count, 0)
         blobs = [blobs_of(rank, step, frozen) for rank in ranks]
         offers = [Offer({key: len(blob) for key, blob in own.items()}) for own in blobs]
         self.arenas = [Arena.create() for _ in ranks]
