@@ -18,7 +18,7 @@ from distroml.launcher.started_by.torchrun import VARIABLE as OPT_IN
 from distroml.runtime.script.inside.injected.hooks import switches, table
 from distroml.spec.frameworks import torchrun
 from distroml.spec.frameworks.torchrun import Line
-from distroml.spec.scripts import rehearsal_delay_s
+from distroml.spec.scripts import RESIZES, rehearsal_delay_s
 
 MAX_RESTARTS: Final = 10_000
 """The largest ``max_restarts`` that a job specification allows."""
@@ -159,10 +159,17 @@ def job_document(line: Line, ranks: int) -> dict[str, Any]:
         "on_restart": line.extra.get("on_restart", ""),
         "hang_limit_s": duration_s(line, "hang_limit"),
     }
+    if may_resize(line):
+        document["env"] = {RESIZES: "1"}
     if "max_restarts" in line.given:
         document["max_restarts"] = min(line.max_restarts, MAX_RESTARTS)
         document["standby"] &= line.max_restarts > 0
     return document
+
+
+def may_resize(line: Line) -> bool:
+    """Return whether ``--nnodes`` is a range, which is the consent to go on with another number of ranks."""
+    return line.nnodes[0] < line.nnodes[1]
 
 
 def is_alone_in_place(line: Line, ranks: int) -> bool:

@@ -154,7 +154,7 @@ class Run:
         node.await_api()
         document = options.job_document(self._line, self._host.ranks)
         if marks := text_in(Path.cwd()):
-            document["env"] = {MARKS: marks}
+            document.setdefault("env", {})[MARKS] = marks
         try:
             job_id = self._cluster.submit(self._client, document)
         except Unavailable:

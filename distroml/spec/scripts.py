@@ -18,6 +18,8 @@ from distroml.spec.fields import Scope, declarations
 if TYPE_CHECKING:
     from distroml.spec.fields.job import JobSpec
 
+RESIZES: Final = "DISTROML_RESIZES"
+"""The variable by which ``distroml-run`` marks a job whose ranks restart from memory when their number changes."""
 REHEARSE_AFTER: Final = "DISTROML_REHEARSE_AFTER"
 REHEARSE_AFTER_S: Final = 60.0
 """How long a script trains before a rehearsal begins. A shorter run would end before the process is warm."""
@@ -153,7 +155,7 @@ def _check_environment(spec: JobSpec) -> None:
 
 def _check_in_place(spec: JobSpec) -> None:
     workers = spec.resources.workers
-    if spec.resources.fewest < workers:
+    if spec.resources.fewest < workers and RESIZES not in spec.env:
         raise InvalidSpec(
             f"in_place keeps the number of ranks, which frameworks read only once, so resources.min_workers cannot be below "
             f"resources.workers ({workers}). Leave one of in_place and min_workers out.",

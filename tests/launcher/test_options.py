@@ -140,3 +140,9 @@ def test_all_hosts_must_keep_the_same_batch():
         for words in (["--keep-batch-of", "4"], [])
     )
     assert difference(here, there) == "--keep-batch-of is 4 here but not given there"
+
+
+def test_in_place_with_a_range_of_hosts_makes_a_valid_job():
+    document = options.job_document(options.parse(["--in-place", "--nnodes=1:2", "a.py"], {}), 1)
+    spec = convert_spec(document | {"resources": {"workers": 2, "min_workers": 1}})
+    assert (spec.in_place, spec.env) == (True, {RESIZES: "1"})

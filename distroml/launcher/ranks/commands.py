@@ -67,7 +67,7 @@ def greeting_for(
         common[STATE_DIR] = str(state_root)
     if options.is_alone_in_place(line, host.ranks):
         common[IN_PLACE] = "1"
-    if line.nnodes[0] < line.nnodes[1]:
+    if options.may_resize(line):
         common[RESIZES] = "1"
     if "keep_batch_of" in line.given:
         common[BATCH_RANKS] = str(line.extra["keep_batch_of"])
