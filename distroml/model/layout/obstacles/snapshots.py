@@ -135,6 +135,7 @@ class NotResumed:
     """
 
     NOT_WHOLE = Entry("no snapshot in memory is whole for these ranks")
+    OTHER_RANKS = Entry("the snapshot of step {step} is of {ranks} ranks, and {cause}")
     NOT_AMONG_STEPS = Entry("the snapshot of step {step} is not among the steps of this loop")
     NO_STEP_FROM_IT = Entry("an earlier start made no step from the snapshot of step {step}")
     SAME_ERROR_FROM_IT = Entry("the snapshot of step {step} has led to the same error again")

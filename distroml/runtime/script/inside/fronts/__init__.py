@@ -24,6 +24,13 @@ def install() -> None:
     installing.install()
 
 
+def widen_batches() -> None:
+    """Give the loaders that the script makes the batch that ``--keep-batch-of`` asks for."""
+    from distroml.runtime.script.inside.state.resizes import widening
+
+    widening.install()
+
+
 def stored_marks(
     text: str, folder: str, after_import: Callable[[str, Callable[[Any], object]], None]
 ) -> Callable[[str, str], CodeType | None]:

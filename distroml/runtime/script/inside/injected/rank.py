@@ -275,6 +275,8 @@ class Rank:
             imports.after("triton.runtime.cache", self._watch_triton)
         if table.REHEARSAL.is_on and line.REHEARSES in os.environ:
             imports.after("huggingface_hub.file_download", _watch_hub)
+        if line.BATCH_RANKS in os.environ and table.MEMORY.is_on:
+            imports.after("torch", lambda _: importlib.import_module(os.environ[line.FRONTS]).widen_batches())  # fmt: skip
         self.watch_saves()
         may_restart = self._gate is not None or line.RESTART in os.environ
         if may_restart and line.LAUNCHER in os.environ and table.SET_ASIDE.is_on:

@@ -179,7 +179,7 @@ MEMORY = _feature(
     observes="file-events GzipFile.__init__ gzip.open",
     steers="""
         optimizer-step gradient-hooks stop-signals builtins.enumerate sys.stdout torch.autograd.backward
-        *.__iter__ *.set_epoch DataLoader._get_iterator DataLoader._index_sampler DataLoader.check_worker_number_rationality
+        *.__iter__ *.set_epoch DataLoader.__init__ DataLoader._get_iterator DataLoader._index_sampler DataLoader.check_worker_number_rationality
         _BaseDataLoaderIter.__next__ _MapDatasetFetcher.fetch *Graph.capture_begin UntypedStorage.resize_ Tensor.grad
         accelerate.data_loader.broadcast DataLoaderDispatcher.slice_fn DataLoaderDispatcher._fetch_batches
         torch.distributed.distributed_c10d._new_process_group_helper torch.distributed.distributed_c10d.*_timeout
@@ -239,10 +239,10 @@ IN_PLACE = _feature(
         _FitLoop.run _FitLoop.on_run_start _EvaluationLoop._evaluation_step
         _EvaluationLoop.setup_data _TrainingEpochLoop.advance _DataFetcher.__iter__ ModelCheckpoint.file_exists
         _ExperimentWriter._check_log_dir_exists _ExperimentWriter._rewrite_with_new_header _ExperimentWriter.save
-        *Parser.save *Callback.setup *Strategy.broadcast Fabric.__init__
+        *Parser.save *Callback.setup *Strategy.broadcast Strategy.setup_optimizers Fabric.__init__
 
         Accelerator.__init__ Accelerator.backward Accelerator.log Accelerator.save* DataLoaderShard.__iter__
-        DataLoaderDispatcher.__iter__
+        DataLoaderDispatcher.__iter__ AcceleratedScheduler.step
 
         torchtitan.distributed.utils.init_distributed *Trainer.train *Trainer.should_continue_training
         *Trainer.batch_generator CheckpointManager.load CheckpointManager.save *Validator.validate

@@ -175,6 +175,23 @@ def share_out(team: Sequence[int], offers: Sequence[Offer]) -> list[Pieces]:
     return list(shares.values())
 
 
+def share_out_parts(parts: Sequence[Mapping[int, Offer]]) -> list[Pieces]:
+    """Do what ``share_out`` does for a node whose ranks each offer the blobs of any number of a snapshot's ranks."""
+    offers = {rank: offer for part in parts for rank, offer in part.items()}
+    shares = dict(zip(offers, share_out([*offers], [*offers.values()]), strict=True))
+    return [{key: piece for rank in part for key, piece in shares[rank].items()} for part in parts]
+
+
+def old_ranks_of(rank: int, rank_count: int, old_count: int) -> list[int]:
+    """Return a rank's share of the ranks of a snapshot. Their shards mostly overlap its own."""
+    return [old for old in range(old_count) if old * rank_count // old_count == rank]
+
+
+def predecessor_of(rank: int, old_count: int) -> int:
+    """Return the old rank whose variables a rank goes on with. An extra rank avoids rank 0, which has further duties."""
+    return rank if rank < old_count else min(old_count - 1, 1 + rank % max(1, old_count - 1))
+
+
 def take_in(
     requests: Sequence[tuple[Collection[Digest], Collection[Digest]]],
 ) -> list[tuple[set[Digest], set[Digest]]]:
@@ -236,9 +253,14 @@ def whole_ranks(
 
 
 def plan_recovery(
-    nodes: Sequence[int], reports: Sequence[Mapping[Label, Collection[PieceKey]]]
+    nodes: Sequence[int],
+    reports: Sequence[Mapping[Label, Collection[PieceKey]]],
+    *,
+    may_resize: bool = False,
 ) -> list[Recovery]:
     """Choose the newest snapshot that is whole and has as many ranks, and plan the transfers of its pieces.
+
+    If the ranks ``may_resize``, a later step of another number of ranks wins. They fetch its blobs when they load it.
 
     Args:
         reports: each rank's result of ``whole_pieces``.
@@ -248,10 +270,12 @@ def plan_recovery(
         for listed, keys in report.items():
             for key in keys:
                 found[listed][key].append(rank)
-    whole = (at for at in found if (at.rank_count, at.piece_count) == (len(nodes), len(found[at])))
-    label = max(whole, default=None)
+    whole = [at for at in found if at.piece_count == len(found[at])]
+    label = max((at for at in whole if at.rank_count == len(nodes)), default=None)
+    if may_resize and whole and (label is None or label.step != max(whole).step):
+        label = max(whole)
     recoveries, load = [Recovery(label, {}, []) for _ in nodes], Counter[int]()
-    for key, holders in found[label].items() if label else ():
+    for key, holders in found[label].items() if label and label.rank_count == len(nodes) else ():
         keeper, users = key
         teams = _grouped(users, nodes)
         for node in sorted(teams.keys() - {nodes[rank] for rank in holders}):

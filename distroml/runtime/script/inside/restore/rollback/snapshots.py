@@ -11,9 +11,9 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -127,6 +127,8 @@ class Snapshots:
         """The newest snapshot that is complete."""
         self._pinned: list[Label] = []
         """The snapshots that stay while another process writes them to a state directory."""
+        self._former: Label | None = None
+        """The selected snapshot, if it is of other ranks. It stays until the first step, in case those come back."""
         self._released: Label | None = None
         self.soundness = soundness.Soundness()
         """The verdicts on the weights. The background thread changes them until ``wait`` has returned."""
@@ -172,7 +174,9 @@ class Snapshots:
         is_mirroring = self._mirroring is not None and not self._mirroring.done()
         return is_mirroring or self.copies.preparation.is_busy
 
-    def recover(self, *, checks_trained: bool = True) -> tuple[Label | None, bool]:
+    def recover(
+        self, *, checks_trained: bool = True, may_resize: bool = False
+    ) -> tuple[Label | None, bool]:
         """Find the newest complete snapshot, and fetch the blobs that are missing on this node.
 
         Return its label (or None), and whether there were any snapshots, even incomplete ones.
@@ -180,6 +184,7 @@ class Snapshots:
         Args:
             checks_trained: whether to look for damage in this rank's models and optimizers too. Restoring them
                 finds it anyway, but too late to fetch another copy.
+            may_resize: whether it may be of another number of ranks. Its blobs then stay where they are.
         """
         arena, peers, verified = self._arena, self._peers, set[Label]()
         held_bytes = sum(len(arena.buffer(digest)) for digest in arena.held)
@@ -188,14 +193,14 @@ class Snapshots:
         while True:
             report = peers.team.ask(arena.snapshots, plans.whole_pieces)
             label, sends, sources = peers.ask(
-                report, partial(plans.plan_recovery, self._rank_info.nodes)
+                report, partial(plans.plan_recovery, self._rank_info.nodes, may_resize=may_resize)
             )
             if label is None or label in verified:
                 break
             self._drop_damaged(label, () if checks_trained else self._trained_blobs(label))
             verified.add(label)
         arena.retain(label)
-        self._label = label
+        self._select(label)
         if label is not None:
             self._serial = label.serial  # an earlier script of this generation may have taken it
             # Also a barrier: the indexes stay as they are until the ranks have negotiated.
@@ -212,29 +217,69 @@ class Snapshots:
     def adopt(
         self,
         step: int,
-        sizes: dict[Digest, int],
+        rank_count: int,
+        sizes: Mapping[int, dict[Digest, int]],
         read: Callable[[Mapping[Digest, memoryview]], None],
     ) -> Label | None:
         """Replace all snapshots by one from elsewhere, and return its label, or None if a blob is damaged.
 
         Args:
-            sizes: the size of each of this rank's blobs, starting with the outline.
+            sizes: for each of the snapshot's ranks that this rank reads, the size of each blob, starting with the outline.
             read: fills buffers with some of them. The ranks of a node read each blob only once.
         """
         arena, peers = self._arena, self._peers
         self.clear()
-        self._allow_for(peers.agree(sum(sizes.values()), max))
-        pieces = peers.team.ask(Offer(sizes), partial(plans.share_out, self.network.team))
+        self._allow_for(peers.agree(sum(sum(blobs.values()) for blobs in sizes.values()), max))
+        pieces = peers.team.ask({rank: Offer(sizes[rank]) for rank in sizes}, plans.share_out_parts)
         own = plans.sizes_in(pieces)
         read({digest: arena.allocate(digest, size) for digest, size in own.items()})
         is_damaged = digests_of([_view(arena, digest) for digest in own]) != list(own)
         if peers.agree(is_damaged, any):
             return None
         self._serial += 1
-        self._label = self._new_label(step, peers.agree(len(pieces), sum))
-        arena.record(self._label, Holding(set(own), pieces))
+        label = self._new_label(step, peers.agree(len(pieces), sum))._replace(rank_count=rank_count)
+        arena.record(label, Holding(set(own), pieces))
+        self._select(label)
         peers.barrier()
-        return self._label
+        return label
+
+    def whole_pieces(self) -> plans.Pieces:
+        """Return this rank's pieces of the selected snapshot whose blobs are all on its node."""
+        homes, holding = self._homes(), self._label and self._arena.snapshots.get(self._label)
+        pieces = holding.pieces if holding else {}
+        return {key: piece for key, piece in pieces.items() if piece.sizes.keys() <= homes.keys()}
+
+    def on_node(self) -> Collection[Digest]:
+        """Return the blobs that this node has."""
+        return self._homes().keys()
+
+    def finder(self) -> Callable[[Digest], Tensor]:
+        """Return a lookup function for the blobs that this node has now."""
+        homes = self._homes()
+        return lambda digest: _view(homes[digest], digest)
+
+    @contextmanager
+    def receiving(self, sizes: Mapping[Digest, int]) -> Iterator[dict[Digest, Tensor]]:
+        """Yield the buffers of further blobs for the selected snapshot, which the node's ranks all have after the block."""
+        assert self._label is not None
+        for digest, size in sizes.items():
+            self._arena.allocate(digest, size, is_guest=True)
+        yield {digest: _view(self._arena, digest) for digest in sizes}
+        self._arena.record(self._label, Holding({*sizes}, {}))
+        self._peers.team.barrier()
+
+    @property
+    def has_former(self) -> bool:
+        return self._former is not None
+
+    def drop_former(self) -> None:
+        """Free the snapshot of another number of ranks from which these have resumed, once they have one of their own."""
+        if self._former is not None:
+            self.wait()
+            if self._label != self._former:
+                self._former = None
+                self._arena.retain(self._label, *self._still_pinned())
+                self._arena.forget_free()
 
     def pin(self) -> Label | None:
         """Keep the newest complete snapshot until ``release``, and return it. At most one more stays pinned."""
@@ -249,9 +294,9 @@ class Snapshots:
     def blobs(self) -> tuple[Digest, Callable[[Digest], Tensor]]:
         """Return this rank's outline and a lookup function for blobs, valid from ``recover`` until the next ``take``."""
         assert self._label is not None
-        homes, outline = self._homes(), self._own_outline(self._label)
+        find, outline = self.finder(), self._own_outline(self._label)
         assert outline is not None
-        return outline, lambda digest: _view(homes[digest], digest)
+        return outline, find
 
     def uploads(self) -> Uploads:
         """Return the only means by which ``blobs`` may be copied to a device, since some lie in pinned ranges."""
@@ -380,7 +425,7 @@ class Snapshots:
         self.copies.finish()
         self._pinning.release()
         self._arena.clear()
-        self._label = self._layout = None
+        self._label = self._layout = self._former = None
         self._pinned = []
 
     def close(self) -> None:
@@ -396,6 +441,10 @@ class Snapshots:
         self._pinning.keep()
         for arena in self._beside:
             arena.close()
+
+    def _select(self, label: Label | None) -> None:
+        self._label = label
+        self._former = label if label and label.rank_count != len(self._peers.ranks) else None
 
     def _still_pinned(self) -> list[Label]:
         return [label for label in self._pinned if not self._released or label > self._released]
@@ -511,7 +560,7 @@ class Snapshots:
             with self.network.in_time():
                 self.copies.wait(self.network.links.check)
             plan = finish()
-            self._arena.retain(self._label, *self._still_pinned())
+            self._arena.retain(self._label, self._former, *self._still_pinned())
             if plan is not None:
                 self.sending_s = time.monotonic() - began_s
                 if not self._has_stored:  # the second lies beside it

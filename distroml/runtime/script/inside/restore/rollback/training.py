@@ -19,6 +19,7 @@ from distroml.errors import DistroMLError
 from distroml.model.jobs.evidence.sentences import (
     GIVES_WAY,
     GOES_BACK,
+    MAKES_ROOM,
     REFUSES,
     SHOWS_FILES,
     STARTS_AGAIN,
@@ -45,6 +46,8 @@ from distroml.runtime.script.inside.restore.rollback.kept.starts.version import 
 from distroml.runtime.script.inside.restore.rollback.network.peers import Meeting, Peers
 from distroml.runtime.script.inside.restore.rollback.pace import Pace, interval_in_environment
 from distroml.runtime.script.inside.restore.rollback.plans import Label, RankInfo
+from distroml.runtime.script.inside.restore.rollback.resizing.growth import Growth
+from distroml.runtime.script.inside.restore.rollback.resizing.resizer import Resizer
 from distroml.runtime.script.inside.restore.rollback.snapshots import (
     Snapshots,
     Spoiled,
@@ -54,6 +57,9 @@ from distroml.runtime.script.inside.restore.rollback.staging.preparation import 
 from distroml.runtime.script.inside.restore.rollback.verification.records import Records
 from distroml.runtime.script.inside.restore.rollback.verification.repeats import Repeats
 from distroml.runtime.script.inside.restore.rollback.verification.verifier import Verifier
+from distroml.runtime.script.inside.state import resizes
+from distroml.runtime.script.inside.state.capture import pickling
+from distroml.runtime.script.inside.state.resizes import samples
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 
 MAX_ATTEMPTS: Final = 2
@@ -219,6 +225,11 @@ class Training:
         place = self._keeping.terms.place if self._keeping and self._may_refuse else None
         self._review = Review(self._peers, self.say, place)
         self._loader: Loader | None = None
+        self.may_resize = resizes.is_allowed()
+        self._resizer = Resizer(self._snapshots, self._peers, self.say)
+        self._growth = Growth(self._snapshots.network) if self.may_resize else None
+        self._has_own_save = False
+        """Whether a run that has changed its ranks could also go on from a save of the script's own."""
         self.is_discarded: Callable[[Exception], bool] = lambda error: False
         """Returns whether the step in which the ranks' connection has failed is discarded, so that the script goes on."""
 
@@ -261,6 +272,14 @@ class Training:
         """Take a snapshot after each ``every`` steps, instead of choosing the interval."""
         self._pace.set(every)
 
+    def set_keeper(self, keeper: str) -> None:
+        """Declare how the script's front would keep the global batch on other ranks, unless the user has chosen a way."""
+        self._resizer.keeper = self._resizer.keeper or keeper
+
+    def refuse_resizes(self, obstacle: Obstacle) -> None:
+        """Declare, before ``recover``, that the script's front cannot go on with another number of ranks."""
+        self._resizer.obstacle = obstacle
+
     def connect(self, name: str) -> Peers:
         """Return another group of all ranks, for use within ``unless_late``."""
         peers = Peers(self._snapshots.network, name)
@@ -298,7 +317,7 @@ class Training:
         It gives way to a kept state or to the script's own if it is outside that range, or if earlier starts have
         failed from it.
         """
-        label, had_any = self._snapshots.recover()
+        label, had_any = self._snapshots.recover(may_resize=self.may_resize)
         known = self._known_notes(label)
         if self._keeping is not None:
             self._loader = Loader(self._keeping, self._snapshots, self._peers, self.say)
@@ -319,6 +338,9 @@ class Training:
             self.notes.is_outdated = known.is_outdated
         if self._keeping and loader:
             self._consider_kept_states(self._keeping, loader, first)
+        if self.label is not None and (refusal := self._begin_resize(self.label, first)):
+            self.label, had_any, obstacle = None, True, refusal
+            self.is_from_store = self.notes.is_from_store = False
         if self.label is not None:
             self.notes.attempts, self.notes.resumed_step = known.attempts + 1, self.label.step
         if self.label is None and had_any and obstacle:
@@ -337,18 +359,17 @@ class Training:
         ``resume`` does so too. All ranks call it earlier if they restore some variables on their way.
         """
         self._review.note(self._state)
-        earlier = partial(trial.read, self._directory, self.rank_info.rank)
+        place = self._directory, self.rank_info.rank, len(self._peers.ranks)
+        earlier = partial(trial.read, *place)
         if (verdict := self._review.check_settings(earlier)).needs_trial:
-            if self.agree(
-                trial.write(self._directory, self.rank_info.rank, self._review.start), all
-            ):
+            if self.agree(trial.write(*place, self._review.start), all):
                 self._start_again(keeps_files=verdict.may_count_folders)
             verdict = self._review.check_settings(earlier, may_try=False)
         self._refuse(verdict.refusal)
 
     def refuse_if_edited(self, problem: str) -> None:
         """End the run if a changed script cannot continue from a state that is kept. It involves no other rank."""
-        if self._review.edit is None or not self._may_refuse:
+        if not self._may_refuse_edit:
             return
 
         def say_unless_ended() -> None:
@@ -367,7 +388,7 @@ class Training:
             NotResumed.ANOTHER_LOOP, NotResumed.NOT_AMONG_ITEMS, NotResumed.BEYOND_LAST_STEP
         ):
             self._refuse_state(obstacle.reason)
-        self._review.close()
+        self._close_review()
         self.label = None
         self.notes.attempts, self.notes.resumed_step, self.notes.is_from_store = 0, None, False
         self._repeats.inherit(self.notes, has_snapshot=False)
@@ -377,7 +398,7 @@ class Training:
     def position(self) -> Any:
         """Return what this rank passed to ``after`` for the snapshot to resume from."""
         assert self.label is not None
-        return position_in(*self._snapshots.blobs())[0]
+        return self._stored_position()[0]
 
     def resume(self, step: int, position: object = None) -> int:
         """Load the selected snapshot and return its step, or return ``step`` if there is none."""
@@ -389,7 +410,7 @@ class Training:
         if label is not None:
             self._restore()
             if self._files:
-                saved = position_in(*self._snapshots.blobs())[1]
+                saved = self._stored_position()[1]
                 if edit and edit.is_extra_rank:
                     saved = saved._replace(logs=[])
                 places = self._review.places() if self.is_from_store else None
@@ -398,7 +419,8 @@ class Training:
             log.rank().tell_drill("restored", "")
             self._review.apply(label.step)
             self._review.inherit()
-            self._review.close()
+            self._resizer.loaded(label.step)
+            self._close_review()
         elif self._files:
             self._files.begin_steps()
         self.verifier.begin_steps(is_resumed=label is not None and edit is None)
@@ -428,6 +450,8 @@ class Training:
         if self._has_given_up:
             return
         self.verifier.end_step(completed, self._state)
+        if not self._passes_resizes(position):
+            return
         if self._repeats.is_under_way:
             self._judge_repeated_step(position)
         elif not self._is_settled(position) and (is_due or completed >= self._pace.due_step):
@@ -461,6 +485,8 @@ class Training:
 
     def count(self, completed: int) -> None:
         """Report a step without taking a snapshot."""
+        if completed > self._step:
+            samples.end_step()
         self._step = completed
         self._snapshots.copies.join()  # the step may have had no update
         self._reports.stepped(completed)
@@ -484,7 +510,7 @@ class Training:
     def give_up(self, obstacle: Obstacle | None) -> None:
         """Free the snapshots and take no more, so that a failure restarts from the script's own checkpoint."""
         self.refuse_if_edited(str(obstacle or ""))
-        self._review.close()
+        self._close_review()
         self._has_given_up = True
         self._end_checks()
         self.distrust()  # other ranks may still hold a whole snapshot
@@ -521,7 +547,7 @@ class Training:
         if self.label is not None:
             _has_put_back, self.notes.attempts = True, self.notes.attempts - 1
             self.write_notes()
-        self._review.close()
+        self._close_review()
         with suppress(CollectiveBroken):  # a rank that has passed it closes its links
             self._peers.barrier()
         self.close()
@@ -547,11 +573,12 @@ class Training:
     def _recover_checks(self, known: notes.Notes) -> None:
         """Continue the lost processes' checks of the selected snapshot, if any, and write the notes."""
         self._repeats.inherit(known, has_snapshot=self.label is not None)
-        if self.is_from_store:  # the notes are about another snapshot
+        is_resized = self._resizer.move is not None
+        if self.is_from_store or is_resized:  # the notes are about another snapshot, or other ranks
             self._snapshots.soundness.baseline = None
         self.write_notes()
         is_spoiled = self._repeats.is_under_way
-        complete = self._snapshots.complete
+        complete = None if is_resized else self._snapshots.complete
         self.verifier.recover(complete, is_kept=self.is_from_store, is_spoiled=is_spoiled)
 
     def _end_checks(self) -> None:
@@ -627,9 +654,59 @@ class Training:
         """Take the loaded snapshot again, since the loss of a node has left parts of it without a copy."""
         self._snapshot(position)
 
+    def _close_review(self) -> None:
+        self._review.close()
+        self._resizer.close()
+
+    def _stored_position(self) -> Any:
+        move = self._resizer.move
+        return (
+            pickling.loads(move.outline.position) if move else position_in(*self._snapshots.blobs())
+        )
+
+    def _begin_resize(self, label: Label, first: int) -> Obstacle | None:
+        """Prepare to load a snapshot of another number of ranks, and return why the script must go on without it.
+
+        If a state directory keeps the state, and the script has nothing else to go on from, the run ends instead.
+        """
+        if label.rank_count == (rank_count := len(self._peers.ranks)):
+            return None
+        sources, state = log.rank().sources, self._loaded_state
+        has_save = self.rank_info.has_save or first > 0 or bool(sources and sources.loaded)
+        is_same_run = not (state and self._keeping and state.name.run != self._keeping.terms.run)
+        self._has_own_save = self.agree(has_save, any) and is_same_run
+        if (obstacle := self._resizer.begin(label.rank_count)) is None:
+            return None
+        subject = f"the state of step {label.step} in {self.source}"
+        if self._may_refuse and not self._has_own_save:
+            self._refuse(wording.other_ranks(subject, label.rank_count, rank_count, obstacle.reason))  # fmt: skip
+        return NotResumed.OTHER_RANKS(step=label.step, ranks=label.rank_count, cause=obstacle)
+
+    def _passes_resizes(self, position: object) -> bool:
+        """Do what a past or coming change of the ranks needs at a step boundary, and return whether snapshots go on."""
+        if self._growth or self._resizer.awaits_step or self._snapshots.has_former:
+            with self.unless_late():
+                self._snapshots.drop_former()
+                self._resizer.stepped(self._step)
+                self._make_room_if_asked(position)
+        return not self._has_given_up
+
+    def _make_room_if_asked(self, position: object) -> None:
+        """End all ranks with a snapshot if their worker has asked for that, so that they start again on more hosts."""
+        if self._growth is None or not self._growth.pass_boundary() or self._repeats.is_under_way:
+            return
+        count = self.snapshot_count
+        self._snapshot_for_sure(position)
+        self._snapshots.wait()
+        if self.snapshot_count > count and not self._snapshots.has_failed:
+            self.is_from_store = False  # the snapshot must stay
+            self._exit(self._peers.barrier, MAKES_ROOM, keeps_files=True)
+
     def _find_edit(self, step: int) -> None:
-        outline, find = self._snapshots.blobs()
-        blobs = [*map(find, position_in(outline, find)[2])]
+        if (move := self._resizer.move) is not None:
+            blobs = move.blobs_of_start()
+        else:
+            blobs = [*map(self._snapshots.finder(), self._stored_position()[2])]
         occasion = Occasion(f"the state of step {step} in {self.source}")
         if self._may_refuse and self._keeping and (state := self._loaded_state):
             terms = self._keeping.terms
@@ -640,8 +717,12 @@ class Training:
                 is_branch=state.name.run == terms.branched_run,
             )
         self._review.open(blobs, occasion)
-        if (edit := self._review.edit) and edit.changes_ranks and self.is_of_framework:
-            self._refuse_edit("a framework's place in its data depends on the number of ranks")
+
+    @property
+    def _may_refuse_edit(self) -> bool:
+        """Whether a changed script that cannot use its state ends the run, instead of going on from its own save."""
+        gives_way = self._resizer.move is not None and self._has_own_save
+        return self._review.edit is not None and self._may_refuse and not gives_way
 
     @property
     def _loaded_state(self) -> KeptState | None:
@@ -665,7 +746,7 @@ class Training:
 
     def _refuse_edit(self, problem: str) -> None:
         """Do what ``refuse_if_edited`` does, on all ranks together."""
-        if self._review.edit is not None and self._may_refuse:
+        if self._may_refuse_edit:
             self._refuse(self._review.refusal(problem))
 
     def _refuse(self, refusal: str) -> None:
@@ -817,6 +898,7 @@ class Training:
         if is_taken:
             self.snapshot_count += 1
             self._reports.snapshot_taken(pace, self.rereading_s)
+            self._resizer.assess(self.snapshot_count)
         pace.count_from(self._step)
 
     def _note_soundness(self, *, is_judging: bool) -> None:
@@ -831,7 +913,9 @@ class Training:
         self._is_spoiled = False
         try:
             place = position() if callable(position) else position
-            captured = self._state.capture((place, files, self._review.digests()))
+            captured = self._state.capture(
+                (place, files, self._review.digests()), self._resizer.describer(self._state)
+            )
             captured = self._review.added_to(self.verifier.sharing(captured))
             may_defer = may_await_step and not self._pace.has_each_step
             draft = self._snapshots.draft(self._step, captured, may_defer=may_defer)
@@ -861,22 +945,41 @@ class Training:
 
         If any rank fails, all drop the snapshot and raise, so that the next start goes further back.
         """
-        problems = []
-        try:
-            models = self._review.saved_models()
-            state = self._state if models is None else self._state.with_modules(models)
+        state, move, part = self._state, self._resizer.move, None
+        if self._review.edit is not None:
+            state = self._on_all_ranks(self._as_in_snapshot)
+        if move is not None:
+            part = move.fetch(self._on_all_ranks(partial(move.plan, state)))
+
+        def load() -> None:
             with (
                 closing(self._snapshots.uploads()) as uploads,
                 self.verifier.checking_loaders(is_edited=self._review.edit is not None),
             ):
-                state.restore(*self._snapshots.blobs(), uploads.copy)
+                if part is None:
+                    state.restore(*self._snapshots.blobs(), uploads.copy)
+                else:
+                    state.restore_resharded(part, uploads.copy)
+
+        self._on_all_ranks(load)
+        if self._loader is not None:
+            self._refuse(self._review.check_loaded())
+
+    def _as_in_snapshot(self) -> State:
+        models = self._review.saved_models()
+        return self._state if models is None else self._state.with_modules(models)
+
+    def _on_all_ranks(self, work: Callable[[], T]) -> T:
+        """Return the result of a part of loading, or give the snapshot up if that fails on any rank."""
+        results, problems = [], []
+        try:
+            results.append(work())
         except Exception as error:
             kind = "" if isinstance(error, DistroMLError) else f"{type(error).__name__}: "
             problems.append((self.rank_info.rank, f"{kind}{error}"))
         for rank, problem in self._peers.agree(problems, _first):
             self._load_failed(rank, problem)
-        if self._loader is not None:
-            self._refuse(self._review.check_loaded(self._loader.digests_of))
+        return results[0]
 
     def _load_failed(self, rank: int, problem: str) -> NoReturn:
         has_older = self._loader is not None and self._loader.has_older(self._step)

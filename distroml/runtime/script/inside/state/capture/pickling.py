@@ -99,6 +99,8 @@ class Apart:
         self.tensors, self._meshes, self._copies, self._copy = tensors, meshes, copies, copy
         self._keys: dict[int, tuple[Tensor, Hashable]] = {}
         self._loaded: dict[int, Tensor] = {}
+        self.shardings: Mapping[int, object] | None = None
+        """The sharding, or None, of each tensor of the list that other ranks have laid out otherwise, if they pickled it."""
         self.repeated: set[int] = set()
         """The indices of the tensors that occur in more than one pickle."""
 
@@ -110,6 +112,10 @@ class Apart:
         """Return the index in the list of a tensor that was pickled."""
         key: Any = self._keys[id(tensor)][1]
         return int(key[0])
+
+    def pickled(self) -> list[tuple[Tensor, int]]:
+        """Return the objects that were pickled, each with its index in the list."""
+        return [(tensor, self.number_of(tensor)) for tensor, _ in self._keys.values()]
 
     def loads(self, data: bytes) -> Any:
         """Return the value with new tensors, on the devices and with the strides that they had."""
@@ -130,17 +136,23 @@ class Apart:
         return self.loads(data)
 
     def _write(self, key: Any, target: Any) -> None:
-        number, (device, strides), sharding = key
+        number, (device, strides), sharding = self._revised(key)
         saved, local = self.tensors[number], local_of(target)
         is_known = is_sharded(target) and target.device_mesh in self._meshes
         if (
             number not in self._loaded
-            and sharding == (_sharding_of(target, self._meshes) if is_known else None)
+            and sharding == (sharding_of(target, self._meshes) if is_known else None)
             and is_known == is_sharded(target)
             and (device, layout_of(saved, strides)) == (form_of(local)[0], layout_of(local))
         ):
             (self._copy or Tensor.copy_)(local, saved)
             self._loaded[number] = target
+
+    def _revised(self, key: Any) -> Any:
+        number, (device, _), _ = key
+        if self.shardings is None or number not in self.shardings:
+            return key
+        return number, (device, None), self.shardings[number]
 
     def _refer(self, obj: Any) -> Hashable | None:
         if not isinstance(obj, Tensor):
@@ -148,7 +160,7 @@ class Apart:
         if id(obj) not in self._keys:
             local, sharding = obj, None
             if self._meshes and is_sharded(obj):
-                local, sharding = local_of(obj), _sharding_of(obj, self._meshes)
+                local, sharding = local_of(obj), sharding_of(obj, self._meshes)
             self._keys[id(obj)] = obj, (len(self.tensors), form_of(local), sharding)
             self.tensors.append(local)
         else:
@@ -156,7 +168,7 @@ class Apart:
         return self._keys[id(obj)][1]
 
     def _find(self, key: Any) -> Tensor:
-        number, form, sharding = key
+        number, form, sharding = self._revised(key)
         if number not in self._loaded:
             tensor = saved = self.tensors[number]
             if self._copy is not None:
@@ -169,7 +181,8 @@ class Apart:
         return self._loaded[number]
 
 
-def _sharding_of(tensor: Any, meshes: Sequence[Any]) -> Hashable:
+def sharding_of(tensor: Any, meshes: Sequence[Any]) -> tuple[Any, ...]:
+    """Return the index of a DTensor's mesh, its placements, and the shape and strides of the whole."""
     mesh = meshes.index(tensor.device_mesh)
     return mesh, tensor.placements, tuple(tensor.shape), tensor.stride()
 

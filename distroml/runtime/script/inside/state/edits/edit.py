@@ -143,14 +143,9 @@ def holds_new(name: str) -> bool:
     return any(key[-1] == name for key in current.changed)
 
 
-def is_extra_rank() -> bool:
-    """Return whether this rank is about to load the part of another."""
-    return current is not None and current.is_extra_rank
-
-
 def share_of_batches(old: int | None, new: int | None) -> float | None:
-    """Return how many batches stand for one of the snapshot, or None if they are the same. The arguments are a loader's lengths."""
-    if current is None or (old == new and not current.changes_ranks):
+    """Return how many batches stand for one of the snapshot, if an edit has changed a loader's length. Else return None."""
+    if current is None or current.changes_ranks or old == new:
         return None
     return new / old if old and new else 1.0
 

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import copy
+import math
 import warnings
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from fractions import Fraction
 from typing import Any, Final
 
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
@@ -15,6 +17,8 @@ from distroml.runtime.training.state.values.variables.kinds import info_of
 from distroml.runtime.training.torch_compat import SCHEDULER_MILESTONES, SCHEDULER_PARTS
 
 MAX_PREVIEW_STEPS: Final = 100_000
+SAME_FACTOR, CLEARLY_CLOSER = 1e-9, 4
+"""The difference below which two factors of a rate are equal, and how many times closer a stretched schedule must be."""
 _POSITION: Final = "last_epoch"
 
 noted: dict[Path, Any] = {}
@@ -47,21 +51,42 @@ class Schedule:
             type(part).__name__ == "MultiplicativeLR" for part in _parts(self._scheduler)
         )
 
-    def renew(self) -> bool:
-        """Replace the loaded schedule with the script's, stepped as often. Return False if that is not possible."""
+    def renew(self, stretch: Fraction | int = 1) -> bool:
+        """Replace the loaded schedule with the script's, stepped ``stretch`` times as often. Return whether that was possible."""
         loaded, count = _Moment(self._scheduler), _position(self._scheduler) - self._first
         rates = [group["lr"] for group in self.optimizer.param_groups]
         if count < 0 or len(rates) != len(self._made.groups) or {*map(type, rates)} - {float, int}:
             return False
         try:
             self._made.go_back()
-            self._step(count)
+            self._step(round(count * stretch))
         except Exception:  # the new schedule may end before this step
             loaded.go_back()
             return False
         for group, made, old in zip(self.optimizer.param_groups, self._made.groups, loaded.groups, strict=True):  # fmt: skip
             group.update({key: old[key] for key in old if not _is_scheduled(key, made, group)})
         return True
+
+    def stretch_among(self, stretches: Sequence[Fraction]) -> Fraction | int:
+        """Return the stretch with which the script's schedule goes on from the loaded rate, or 1 unless one clearly does.
+
+        Functions hide their length, which may follow the number of ranks. Only their rates show it.
+        """
+        loaded, wanted = _Moment(self._scheduler), self._factor()
+
+        def error(stretch: Fraction | int) -> float:
+            found = abs(self._factor() - wanted) if self.renew(stretch) else math.inf
+            loaded.go_back()
+            return found
+
+        if (unstretched := error(1)) <= SAME_FACTOR:
+            return 1
+        best = min(stretches, key=error)
+        return best if error(best) < unstretched / CLEARLY_CLOSER else 1
+
+    def _factor(self) -> float:
+        group = self.optimizer.param_groups[0]
+        return float(group["lr"]) / (float(group.get("initial_lr", 1)) or 1)
 
     def preview(self) -> list[tuple[int, float]]:
         """Return the first group's rate by the scheduler's step: now, at the last change that is in sight, and halfway."""

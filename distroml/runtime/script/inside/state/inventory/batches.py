@@ -16,6 +16,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from distroml.errors import DistroMLError
 from distroml.runtime.script.inside.injected.hooks.table import MEMORY
+from distroml.runtime.script.inside.state import resizes
 from distroml.runtime.script.inside.state.capture.randomness import Randomness
 from distroml.runtime.script.inside.state.edits import edit
 from distroml.runtime.script.inside.state.inventory import discovery
@@ -102,7 +103,10 @@ class Epochs:
     def load_state_dict(self, state: tuple[Any, ...]) -> None:
         numbers, self._count, self._skipping, position, length = state
         self.start = None
-        if (share := edit.share_of_batches(length, self._length)) is not None:
+        if resizes.current is not None:
+            position |= {"length": length, "place": (self._count, 0)}
+            self._skipping = None
+        elif (share := edit.share_of_batches(length, self._length)) is not None:
             skipped, self._skipping = int(self._count * share), None
             with own_reads():
                 self.numbers.load_state_dict(
@@ -117,6 +121,8 @@ class Epochs:
             is_replayed = number >= position["progress"]["first"]
             with _skipping(self.loader, start) if is_replayed else nullcontext():
                 self._iterator = iter(self.loader)
+            if resizes.current is not None:
+                self._count = self._tracked.progress.count
 
         with own_reads():
             self.numbers.load_state_dict(numbers, replay)

@@ -173,9 +173,8 @@ class ScriptObjects:
             iterator = iter(self._stateful[loader])
             for root, name in places:
                 members.assign(roots[root], name, iterator)
-        if edit.current is None or not edit.current.changes_ranks:
-            with batches.own_reads():
-                self._loaders.load_state_dict(saved["loaders"])
+        with batches.own_reads():
+            self._loaders.load_state_dict(saved["loaders"])
         if self._epochs is not None:
             self._epochs.load_state_dict(saved["epochs"])
         self._counters.load_state_dict(saved["counters"])

@@ -7,15 +7,18 @@ import multiprocessing
 import os
 import time
 import weakref
+import zlib
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from fractions import Fraction
 from typing import Any, Self
 
 from distroml.common.host.process_tree import stat_of
 from distroml.model.layout.obstacles import NoSnapshot, NotResumed, Obstacle, Obstructed
 from distroml.runtime.script.inside import log
+from distroml.runtime.script.inside.state import resizes
 from distroml.runtime.script.inside.state.loaders import witness
 from distroml.runtime.script.inside.state.loaders.inputs import KEPT_ITERATOR, Inputs, roots_of
 from distroml.runtime.script.inside.state.loaders.record import (
@@ -26,12 +29,21 @@ from distroml.runtime.script.inside.state.loaders.record import (
     Moments,
     Record,
 )
-from distroml.runtime.script.inside.state.loaders.values import Values, without_unused_generators
+from distroml.runtime.script.inside.state.loaders.values import (
+    GeneratorState,
+    Values,
+    without_unused_generators,
+)
+from distroml.runtime.script.inside.state.resizes import Resize, shares
+from distroml.runtime.script.inside.state.resizes.samples import Trail, extent_of, step_from
+from distroml.runtime.script.inside.state.resizes.shares import Extent
 from distroml.runtime.training.state.values.variables.search import spelled
 
 MAX_REPLAY_S = 1800.0
 """The longest acceptable time for replaying a loader, well within a replacement process's time to catch up."""
 MEASURE_EVERY_S = 10.0
+_COMMON_ORDERS = ("BatchSamplerShard", "IterableDatasetShard")
+"""Accelerate's classes that give each rank its part of an order which all ranks draw alike."""
 
 
 class NotRepeatable(Obstructed):
@@ -83,6 +95,8 @@ class Batches(ABC):
         self._wrapped: weakref.WeakValueDictionary[int, object] = weakref.WeakValueDictionary()
         self._inputs = Inputs(roots_of(loader, with_attributes=self._has_own_variables))
         self._total = 0
+        self._skipped = 0
+        """The number of batches that the pass which is being opened leaves out."""
         self.progress, self._record = Progress(), Record()
         self._replayed: Values = {}
         """The RNG states and variables that the loader would have after replaying everything recorded so far."""
@@ -90,6 +104,8 @@ class Batches(ABC):
         """A replacement for a replacement process's next ``iter(loader)``."""
         self._pids: set[int] = set()
         self._measured_at_s, self._workers_s = time.monotonic(), 0.0
+        self.trail = _trail_of(self) if resizes.is_possible() else None
+        """The samples of its latest batches, if another number of ranks may have to find them again."""
         weakref.finalize(loader, log.at_risk, f"loader {id(self)}", None).atexit = False
         self._search(for_generators=True)
 
@@ -145,7 +161,9 @@ class Batches(ABC):
         progress.number += 1
         progress.count, progress.has_ended, progress.is_due = 0, False, False
         self._replayed = {}
-        self._add(progress.number, ITER, self._read(with_containers=True))
+        self._add(progress.number, ITER, inputs := self._read(with_containers=True))
+        if self.trail is not None:
+            self.trail.marks = {path: zlib.crc32(repr(inputs[path]).encode()) for path in inputs}
         if self._workers and progress.number == progress.first:
             with self._observing():
                 self._add(progress.number, FORKED, self._inputs.fingerprints())
@@ -164,6 +182,8 @@ class Batches(ABC):
         progress.count += 1
         if self._witness is not None:
             self._witness.fetched(self._source, progress.count, batch)
+        if self.trail is not None and self.name == "training":
+            self.trail.add(progress.count, batch, self._indices_of(progress.count - 1))
         self._total += 1
         if self._total.bit_count() == 1:  # loading makes new objects, mostly with its first batches
             self._search(for_generators=True)
@@ -180,6 +200,7 @@ class Batches(ABC):
             "record": self._record.entries,
             "inputs": inputs,
             "details": self._details(),
+            **({"trail": self.trail.state_dict()} if self.trail else {}),
         }
 
     def _end_pass(self) -> None:
@@ -308,6 +329,10 @@ class Batches(ABC):
         Raises:
             NotRepeatable: the position cannot be reproduced.
         """
+        if self.trail is not None:
+            self.trail.load_state_dict(None if resizes.current else saved.get("trail"))
+        if resizes.current is not None:
+            return self._restore_resized(saved, resizes.current)
         was_used = self.progress.number >= 0
         self.progress, self._record = Progress(**saved["progress"]), Record(saved["record"])
         self._load_details(saved["details"])
@@ -331,6 +356,77 @@ class Batches(ABC):
         self._inputs.take_earlier_values()  # the record has them already
         self._replayed, self._workers_s = {}, _longest_cpu_time_s(self._pids)
         return iterator, list(last) if self.ahead else []
+
+    def share_of(
+        self, saved: dict[str, Any], resize: Resize, length: int | None = None
+    ) -> tuple[Extent, Extent, Fraction]:
+        """Return the loader's extent in a state of other ranks, its present one, and how many batches stand for one of those.
+
+        Args:
+            length: the old length, for a state of release 0.5.0, which has no extent.
+        """
+        old = Extent(*saved["trail"]["extent"]) if "trail" in saved else Extent(None, length)
+        new = extent_of(self.loader())
+        return old, new, resize.share_between(old, new)
+
+    def _restore_resized(self, saved: dict[str, Any], resize: Resize) -> tuple[Iterator[Any], list[Any]]:  # fmt: skip
+        """Begin the saved pass anew, and go to the sample at which the old ranks stood.
+
+        The key ``"length"`` is as for ``share_of``. ``"place"`` may have the old number of consumed batches, and how
+        many more to fetch.
+        """
+        lost, passes = Progress(**saved["progress"]), Record(saved["record"]).passes()
+        old, new, share = self.share_of(saved, resize, saved.get("length"))
+        has_begun = lost.number >= 0 and not lost.is_due
+        number = lost.number - has_begun
+        self._drop_kept_iterator()
+        self._forget_loading()
+        self._inputs.restart()
+        self.progress, self._record = Progress(number, first=number + 1, is_due=True), Record()
+        if not has_begun:
+            self._take_inputs(passes[number + 1].get(BEGIN, {}) | saved["inputs"], resize)
+            return iter(()), []
+        trail = saved.get("trail", {"held": 0 if lost.has_ended else self.prefetched, "step": None})
+        count, held = saved.get("place") or (lost.count - trail["held"], self.prefetched)
+        done = shares.consumed(count, share, old, new)
+        if resize.taken is not None:
+            done = resize.taken * max(1, self.prefetched)
+        first = ((trail["step"] and step_from(trail["step"]).batches) or (count, count))[0]
+        moments = passes[lost.number]
+        self._take_inputs(moments.get(ITER, {}), resize)
+        before, wanted = self._read(with_containers=True), done + held * bool(lost.count)
+        self._skip_to(
+            min(int(first * share), wanted - max(1, self.ahead)), wanted, saved["details"]
+        )
+        iterator = vars(self.iterate())["_inner"]
+        if not self._workers:  # a sampler draws its order only now
+            self._take_inputs(moments.get(0, {}), resize)
+        last: deque[Any] = deque(maxlen=self.ahead)
+        self.progress.count = self._skipped
+        with suppress(StopIteration):
+            while self.progress.count < wanted:
+                last.append(self.next_batch(iterator))
+        self._skipped = 0
+        resize.advanced |= self._inputs.changed_since(before)
+        if self.trail is not None:
+            resize.moved.append((self.trail, old, share))
+        return iterator, list(last)
+
+    def _take_inputs(self, inputs: Values, resize: Resize) -> None:
+        """Set the generators that this rank goes on with, and the variables that were the same on all old ranks."""
+        parts = (vars(self.loader()).get(name) for name in ("batch_sampler", "dataset"))
+        is_common = any(type(part).__name__ in _COMMON_ORDERS for part in parts)
+        self._inputs.assign(
+            {
+                path: value
+                for path, value in inputs.items()
+                if (
+                    is_common or resize.takes_generator(path)
+                    if type(value) is GeneratorState
+                    else path not in resize.differing
+                )
+            }
+        )
 
     def _drop_kept_iterator(self) -> None:
         for loader in (self.loader(), *self._wrapped.values()):
@@ -369,6 +465,17 @@ class Batches(ABC):
 
     def _forget_loading(self) -> None:  # noqa: B027
         """Discard what the subclass knows of all passes so far."""
+
+    def _skip_to(self, first: int, count: int, details: Any) -> None:  # noqa: B027
+        """Set ``_skipped``, as far as the next pass can reach ``count`` without loading the batches before ``first``.
+
+        Args:
+            details: the result of ``_details`` in the process whose position that is.
+        """
+
+    def _indices_of(self, at: int) -> object:
+        """Return what the sampler has drawn for a recent batch of this pass, counted from 0, if that is known."""
+        return None
 
     def _make_room(self) -> bool:
         """Drop old entries from the full replay record, and return whether it has room again."""
@@ -440,6 +547,12 @@ class _Iterator(Proxy):
 def has_persistent_workers(loader: object) -> bool:
     """Return whether a loader's worker processes, and thus their state, persist between passes."""
     return bool(getattr(loader, "__dict__", {}).get("persistent_workers"))
+
+
+def _trail_of(batches: Batches) -> Trail:
+    """Return a trail that keeps no reference to its tracker, whose end stops the tracking."""
+    tracker = weakref.proxy(batches)
+    return Trail(batches.loader, lambda: tracker.progress.count - tracker.position[1])
 
 
 def _children() -> set[int]:

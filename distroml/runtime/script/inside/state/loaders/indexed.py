@@ -97,7 +97,7 @@ class IndexedBatches(Batches):
         return bool(self.ahead) or (self._witness is not None and self._witness.is_watching)
 
     def samples_of(self, at: int) -> tuple[int, tuple[str, ...]]:
-        if (batch := dict(self._drawn).get(at)) is None:
+        if (batch := self._indices_of(at)) is None:
             return 0, ()
         indices = batch if type(batch) is tuple else (batch,)
         names = (str(index)[:MAX_INDEX_CHARACTERS] for index in indices[:MAX_INDICES])
@@ -108,6 +108,7 @@ class IndexedBatches(Batches):
         self.progress.checksum = 0
         self._sent.clear()
         self._drawn.clear()
+        skipped = self._skipped
         if self._replaying is not None:
             yield from self._replaying.first_tasks
         for moment in itertools.count():
@@ -121,7 +122,7 @@ class IndexedBatches(Batches):
                 return
             self.progress.checksum = checksums.extend(self.progress.checksum, batch)
             self._drawn.append((moment, tuple(batch) if type(batch) is list else batch))
-            if replay is not None and moment < replay.skip:
+            if moment < (skipped if replay is None else replay.skip):
                 continue
             if self._workers:
                 self._sent.append(batch)
@@ -130,6 +131,15 @@ class IndexedBatches(Batches):
             else:
                 self._inputs.assign(self._loading.recent[moment - replay.skip])
             yield Task(batch) if self._workers else batch
+
+    def _indices_of(self, at: int) -> Any:
+        return next((batch for moment, batch in reversed(self._drawn) if moment == at), None)
+
+    def _skip_to(self, first: int, count: int, details: Any) -> None:
+        # A later replay needs two batches of each worker, and batch ``n`` from worker ``n % num_workers``.
+        first = max(0, min(first, count - 2 * self._workers))
+        has_state = type(details) is not dict or details["changed"]
+        self._skipped = 0 if has_state else first - first % max(1, self._workers)
 
     def _open(self) -> Iterator[Any]:
         with replaced(self, "is_opening", True):

@@ -201,6 +201,13 @@ class Inputs:
                 self._changing.add(path)
                 values.write(self._owners[path[:-1]], path[-1], value)
 
+    def changed_since(self, before: Values) -> set[tuple[int, object]]:
+        """Return the owner's id and the name of each variable that differs from an earlier ``read``."""
+        self.search()
+        now = self.read(with_containers=True)
+        changed = (path for path in now if before.get(path, ABSENT) != now[path])
+        return {(id(self._owners[path[:-1]]), path[-1]) for path in changed if path[:-1] in self._owners}  # fmt: skip
+
     def rewind(self) -> None:
         """Give the scalar variables their first values. Another process's inputs lack those that had not changed yet."""
         self._compare_members()

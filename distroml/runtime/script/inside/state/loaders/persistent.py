@@ -15,6 +15,7 @@ from typing import Any
 from torch.utils.data import DataLoader
 
 from distroml.runtime.script.inside.injected.hooks.table import MEMORY
+from distroml.runtime.script.inside.state import resizes
 from distroml.runtime.script.inside.state.capture.randomness import Randomness
 from distroml.runtime.script.inside.state.loaders.batches import Batches, has_persistent_workers
 from distroml.runtime.script.inside.state.loaders.tracking import (
@@ -84,7 +85,8 @@ class PersistentLoaders:
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self._saved = dict(state)
+        # Other ranks have other parts of the data, so their loaders begin anew.
+        self._saved = {} if resizes.current else dict(state)
         self._restore()
 
     def _restore(self) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import time
+import zlib
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Any
@@ -12,6 +13,7 @@ from typing import Any
 from distroml.model.layout.obstacles import NoSnapshot, NotResumed, Obstacle, Obstructed
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.script.inside import log
+from distroml.runtime.script.inside.state import resizes
 from distroml.runtime.script.inside.state.capture.addresses import Originals
 from distroml.runtime.script.inside.state.capture.byte_logs import ByteLog
 from distroml.runtime.script.inside.state.capture.optimizers import (
@@ -37,6 +39,7 @@ from distroml.runtime.training.state.values.variables.decoding import scope_name
 from distroml.runtime.training.state.values.variables.encoding import encode
 from distroml.runtime.training.state.values.variables.kinds import info_of
 from distroml.runtime.training.state.values.variables.members import members_of
+from distroml.runtime.training.state.values.variables.native import is_sharded, local_of
 from distroml.runtime.training.state.values.variables.policy import Apart, is_stream, reference_to
 from distroml.runtime.training.state.values.variables.search import Found, Path, spelled
 from distroml.runtime.training.state.values.variables.user_code import globals_of
@@ -132,7 +135,9 @@ class Variables:
         """
         before, self._last_epoch = self._last_epoch, self._epoch()
         begins_epoch = self.is_training and before != self._last_epoch
-        self._scan(self._origin, is_thorough=is_thorough, begins_epoch=begins_epoch)
+        found = self._scan(self._origin, is_thorough=is_thorough, begins_epoch=begins_epoch)
+        if is_thorough and found and resizes.is_possible():
+            _note_for_resizes(found, self._watch.table.entries)
         self.is_training = self._is_scanned = True
         return Changes(
             [*map(spelled, self._watch.late)],
@@ -167,6 +172,16 @@ class Variables:
         self.is_training = True
         before, now = _entries_at(mark), _entries_at(self.mark())
         return {path for path, entry in now.items() if before.get(path) != entry}
+
+    def set_by_top(self, top: Mark, start: Mark, state: dict[str, Any]) -> set[Path]:
+        """Return the variables that this process has set since ``top``, and that the lost one has left alone since ``start``."""
+        before, now = _entries_at(top), _entries_at(self.mark())
+        first, last = _entries_at(start), _entries_of(state)
+        return {
+            path
+            for path in now.keys() & first.keys() & last.keys()
+            if before.get(path) != now[path] and first[path].digest == last[path].digest
+        }
 
     def can_skip_from(self, mark: Mark) -> bool:
         """Return whether a process that has the variables of ``mark`` could get the present ones without running the script."""
@@ -419,6 +434,19 @@ class Variables:
             if byte_log is not None and entries[path][:2] == ("items", "training"):
                 watch.continue_log(path, byte_log)
         self.is_training, self._last_epoch = True, self._epoch()
+
+
+def _note_for_resizes(found: Found, entries: Mapping[Path, Entry]) -> None:
+    """Tell the next snapshot which of the script's own variables its loop has set."""
+    resizes.variables, resizes.sharded_variable = {}, ""
+    for variable in found:
+        path, entry = variable.path, entries.get(variable.path)
+        if not entry or entry.origin == "top" or entry.form in ("shell", "alias", "deleted"):
+            continue
+        if is_sharded(value := variable.value) and local_of(value).shape != value.shape:
+            resizes.sharded_variable = variable.name if entry.origin == "training" else resizes.sharded_variable  # fmt: skip
+        if not variable.in_library and (settings.is_in_script(path) or info_of(type(variable.owner)).is_users):  # fmt: skip
+            resizes.variables[path] = zlib.crc32(repr(entry.digest).encode()), entry.origin == "training"  # fmt: skip
 
 
 def _entries_of(state: dict[str, Any]) -> dict[Path, Entry]:

@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from distroml.runtime.script.inside.state import resizes
 from distroml.runtime.script.inside.state.edits import schedules, settings
 from distroml.runtime.script.inside.state.edits.edit import Edit
 from distroml.runtime.script.inside.state.edits.settings import key_of, plain
+from distroml.runtime.script.inside.state.resizes import Resize
 from distroml.runtime.script.inside.state.variables.entries import ITERATOR, Entry
 from distroml.runtime.script.inside.state.variables.frames import Locals, is_bookkeeping
 from distroml.runtime.script.inside.state.variables.restoring import MISSING, Restoration
@@ -96,6 +98,8 @@ class EditedRestoration(Restoration):
 
     def _stays(self, path: Path, entry: Entry, live: object) -> bool:
         """Return whether a variable keeps its value, if that can be decided without the saved one."""
+        if resizes.current is not None and self._is_of_this_rank(resizes.current, path, live):
+            return True
         if entry.origin == "training":
             is_own = self._edit.is_extra_rank and info_of(type(live)).kind == "generator"
             return is_own and self._edit.differs(path, settings.noted.get(path))
@@ -112,6 +116,14 @@ class EditedRestoration(Restoration):
         if entry.form == "alias" and isinstance(entry.digest, str):
             return True  # the numbers of the weights shift if a model is added
         return entry.form in ("alias", "shell") and entry.origin == "top"
+
+    def _is_of_this_rank(self, resize: Resize, path: Path, live: object) -> bool:
+        """Return whether a new rank has come to its own value of a variable on its way to the snapshot."""
+        if (id(self.values[path[:-1]]), path[-1]) in resize.advanced:
+            resize.recomputed.add(path)
+            return True
+        is_share = resize.old_ranks == 1 and settings.extent(live) is not None
+        return path in resize.recomputed and (is_share or path in resize.differing)
 
     def _revised(self, path: Path, entry: Entry, live: Any, saved: Any) -> Any:
         if path[:-1] in self._made or live is MISSING:

@@ -7,18 +7,22 @@ import time
 from collections import deque
 from collections.abc import Iterable, Iterator, Sized
 from contextlib import suppress
+from fractions import Fraction
 from typing import Any, Final, NamedTuple
 
 from distroml.model.layout.obstacles import NotResumed
 from distroml.runtime.script.inside.fronts.loops.data import passes, wrappers
 from distroml.runtime.script.inside.fronts.loops.data.numbers import Alignment, Numbers, align
 from distroml.runtime.script.inside.fronts.loops.data.sources import SavedSource, Source
+from distroml.runtime.script.inside.state import resizes
 from distroml.runtime.script.inside.state.edits import edit
 from distroml.runtime.script.inside.state.inventory.batches import own_reads
 from distroml.runtime.script.inside.state.loaders import checksums
 from distroml.runtime.script.inside.state.loaders.batches import Batches, NotRepeatable
 from distroml.runtime.script.inside.state.loaders.inputs import Generators
 from distroml.runtime.script.inside.state.loaders.values import Values, without_unused_generators
+from distroml.runtime.script.inside.state.resizes import Resize, shares
+from distroml.runtime.script.inside.state.resizes.samples import Trail
 
 END: Final = object()
 MAX_DRAWS, MAX_DRAWS_IF_SKIPPED = 256, 8
@@ -65,8 +69,10 @@ class Cursor:
         self._replayed: Iterator[SavedSource] = iter(())
         self._is_used = False
         """Whether the iterable has given items in steps that were discarded."""
-        self._share: float | None = None
+        self._share: float | Fraction | None = None
         """How many items stand for one of the lost process, during a replay whose loader has other batches."""
+        self._trail: Trail | None = None
+        """The samples of its latest items, if it reads no loader, and another number of ranks may have to find them."""
 
     @property
     def name(self) -> str:
@@ -215,12 +221,15 @@ class Cursor:
         self._replayed, item = iter(place.sources), END
         for source in self._sources.values():
             self._begin_replay(source)
-        if edit.is_extra_rank():  # it must not shuffle like the rank whose part it loads
-            place = place._replace(draws={}, checksum=None)
-        while self.count < int(place.taken * (self._share or 1)) and not self.is_condition(place):
+        if (resize := resizes.current) is not None:
+            draws = {at: resizes.taken_generators(used) for at, used in place.draws.items()}
+            place = place._replace(draws=draws, checksum=None)
+        while not (self._has_arrived(place) or self.is_condition(place)):
             self._generators.assign_all(place.draws.get(self.count, {}))
             if (item := self._pull()) is END:
                 break
+            if self.count == 1 and resize is not None:
+                place = self._line_up(place, resize)
             if self.count == 1 and place.numbers is None and _leader_of(item) != place.leader:
                 raise NotRepeatable(
                     NotResumed.OTHER_FIRST_ITEM(item=_leader_of(item), expected=place.leader)
@@ -237,6 +246,32 @@ class Cursor:
         )
         self._take_over(place)
         return item, differs
+
+    def place_for(self, place: Place, resize: Resize) -> Place:
+        """Return the place in its own range that lies as far as ``place``, if the range follows the number of ranks."""
+        old, new = place.numbers, self.iterable
+        if old is None or old.stop is None or type(new) is not range:
+            return place
+        ranks = Fraction(resize.old_ranks, resize.new_ranks)
+        if (share := shares.of_numbers(range(old.first, old.stop, old.stride), new, ranks)) is None:
+            return place
+        numbers = Numbers(new.start, new.step, new.start + len(new) * new.step)
+        return place._replace(taken=min(len(new), int(place.taken * share)), numbers=numbers)
+
+    def _has_arrived(self, place: Place) -> bool:
+        # Wrappers may take another number of batches for an item than before, so the loader's count decides.
+        first = next(iter(self._sources.values()), None)
+        if first is not None and first.has_arrived is not None:
+            return first.has_arrived
+        return self.count >= int(place.taken * (self._share or 1))
+
+    def _line_up(self, place: Place, resize: Resize) -> Place:
+        """Find the share of an iterable that reads no loader, and return the place without draws that belong to other items."""
+        trail, old = self._trail, resize.step
+        if trail is not None and old is not None and old.line == place.line:
+            self._share = resize.share_between(old.extent, trail.extent)
+            resize.moved.append((trail, old.extent, self._share))
+        return place if self._share in (None, 1) else place._replace(draws={0: place.draws.get(0, {})})  # fmt: skip
 
     def _prepare_used(self, place: Place) -> None:
         """Bring a loop that has been rewound to where a replay can begin."""
@@ -276,6 +311,12 @@ class Cursor:
         self.count += 1
         for source in self._sources.values():
             source.note(item, self.count)
+        if self.count == 1:
+            has_samples = not self._sources and type(item) is not int and resizes.is_possible()
+            iterable = self.iterable
+            self._trail = Trail(lambda: iterable, line=self.line) if has_samples else None
+        if self._trail is not None:
+            self._trail.add(self.count, item)
         return item
 
     def _read(self, current: passes.Pass) -> Any:
@@ -287,7 +328,10 @@ class Cursor:
     def _begin_replay(self, source: Source) -> None:
         if (saved := next(self._replayed, None)) is None:
             return
-        if (share := edit.share_of_batches(saved.length, source.length)) is None:
+        if resizes.current is not None:
+            found = source.replay_resized(saved, resizes.current)
+            self._share = self._share or found
+        elif (share := edit.share_of_batches(saved.length, source.length)) is None:
             source.replay(saved)
         elif self._share is None:
             self._share = share

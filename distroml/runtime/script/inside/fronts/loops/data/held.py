@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 from distroml.model.layout.obstacles import NotResumed
 from distroml.runtime.script.inside.fronts.loops.data import passes
 from distroml.runtime.script.inside.fronts.loops.data.passes import Pass
+from distroml.runtime.script.inside.state import resizes
 from distroml.runtime.script.inside.state.edits import edit
 from distroml.runtime.script.inside.state.inventory.batches import length_of
 from distroml.runtime.script.inside.state.loaders.batches import NotRepeatable
@@ -64,7 +65,7 @@ def restored(path: Path, lost: SavedPass, variables: Variables) -> object:
     if lost.position is None:
         own.end()
     elif (share := edit.share_of_batches(lost.length, length_of(loader))) is None:
-        own.move_to(lost.position)
+        own.move_to(lost.position | {"length": lost.length} if resizes.current else lost.position)
     else:
         own.open()
         deque(itertools.islice(own, int(lost.position["progress"]["count"] * share)), maxlen=0)

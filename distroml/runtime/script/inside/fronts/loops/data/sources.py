@@ -12,6 +12,7 @@ import weakref
 from collections import UserDict, deque
 from collections.abc import Iterator
 from contextlib import suppress
+from fractions import Fraction
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -19,11 +20,13 @@ from torch import Tensor
 
 from distroml.model.layout.obstacles import NotResumed
 from distroml.runtime.script.inside.fronts.loops.data.passes import Pass
+from distroml.runtime.script.inside.state import resizes
 from distroml.runtime.script.inside.state.capture import pickling
 from distroml.runtime.script.inside.state.inventory.batches import length_of
 from distroml.runtime.script.inside.state.loaders.batches import Batches, NotRepeatable
 from distroml.runtime.script.inside.state.loaders.inputs import Generators
 from distroml.runtime.script.inside.state.loaders.values import Values
+from distroml.runtime.script.inside.state.resizes import Resize, shares
 
 MAX_HELD = 32
 """The most batches that wrappers may take from a loader for their first item, if a restart is to skip the others."""
@@ -51,6 +54,10 @@ class SavedSource(NamedTuple):
     """The number of batches that earlier loops or steps had taken from the first pass. ``opening`` is after them."""
     preloaded: int | None = None
     """The number of batches that had been taken from that pass when the loop began, if it is known."""
+    reached: tuple[int, int] | None = None
+    """The number of batches that steps have consumed of the last pass, and how many more the wrappers have taken."""
+    must_skip: bool = False
+    """Whether ``opening`` is that of another number of ranks."""
 
 
 class Source:
@@ -80,6 +87,10 @@ class Source:
         self._batch: Any = None
         self._array: object = None
         self._saved: SavedSource | None = None
+        self._goal: tuple[int, int] | None = None
+        """The number of finished passes, and of batches of the next, to which a replay on other ranks leads."""
+        self._must_skip = False
+        """Whether the opening is that of other ranks, so that no restart can read the batches again from there."""
         self._is_placed = False
         self._is_moved = False
         """Whether the first pass must go to another place than its beginning, in a replay."""
@@ -134,6 +145,7 @@ class Source:
         """
         if not self._opening:
             raise NotRepeatable(NotResumed.SHARED_ITERATOR())
+        skips |= self._must_skip
         now = self.tracker.state_dict() if skips else None
         draws = list(self._draws)[-self._held :] if skips and not self._is_direct else []
         return SavedSource(
@@ -145,12 +157,15 @@ class Source:
             self.length,
             self._offset,
             self._preloaded,
+            (consumed := self.tracker.position[1], self.tracker.progress.count - consumed),
+            self._must_skip,
         )
 
     def replay(self, saved: SavedSource) -> None:
         """Make the following reads lead to the ``saved`` position."""
         self._saved, self._opening = saved, saved.opening
         self._preloaded = saved.preloaded
+        self._must_skip = saved.must_skip
         if (
             saved.preloaded is not None
         ):  # a script that has loaded its own save may have skipped more
@@ -161,8 +176,37 @@ class Source:
         self._draws.extend(saved.draws)
         self.tracker.ahead, self._is_released = min(saved.held, MAX_HELD), saved.now is not None
 
+    def replay_resized(self, saved: SavedSource, resize: Resize) -> Fraction:
+        """Make the following reads lead to the sample at which the old ranks stood, and return the loader's share."""
+        opening = pickling.loads(saved.opening) | {"length": saved.length}
+        old, new, share = self.tracker.share_of(saved.now or opening, resize, saved.length)
+
+        def scaled(count: int) -> int:
+            return shares.consumed(count, share, old, new)
+
+        now = saved.now and saved.now | {"length": saved.length, "place": saved.reached}
+        if saved.reached is not None:
+            self._goal = len(saved.earlier), scaled(saved.reached[0]) + saved.reached[1]
+        self.replay(
+            saved._replace(
+                opening=pickling.dumps(opening),
+                earlier=[*map(scaled, saved.earlier)],
+                draws=[],
+                now=now,
+                offset=scaled(saved.offset),
+                preloaded=None if saved.offset else saved.preloaded,
+                must_skip=saved.now is not None,
+            )
+        )
+        return share
+
+    @property
+    def has_arrived(self) -> bool | None:
+        """Whether a replay on another number of ranks has come to its batch, or None if that batch is unknown."""
+        return self._goal and (len(self._earlier), self._pass.count) >= self._goal
+
     def end_replay(self) -> None:
-        self._saved = None
+        self._saved = self._goal = None
 
     @property
     def _is_direct(self) -> bool:
@@ -174,8 +218,10 @@ class Source:
         if saved.now is None:
             if number == 0 and self._is_moved:
                 current.move_to(pickling.loads(saved.opening))
+                self._renew_opening()
             elif number == 0:
                 rest, _ = self.tracker.continued(pickling.loads(saved.opening))
+                self._renew_opening()
                 current.continue_with(itertools.islice(rest, done, None), rest)
         elif number < len(saved.earlier):
             if (count := saved.earlier[number] - done) > 0:
@@ -189,6 +235,10 @@ class Source:
             current.continue_with(
                 itertools.chain(fillers, self._serve(real, saved.draws), rest), rest
             )
+
+    def _renew_opening(self) -> None:
+        if resizes.current is not None:
+            self._opening = pickling.dumps(self.tracker.state_dict())
 
     def _serve(self, batches: list[Any], draws: list[Values]) -> Iterator[Any]:
         """Yield batches that are loaded already, and leave the random generators as loading each of them did."""

@@ -14,6 +14,7 @@ from distroml.runtime.script.inside.fronts.loops.resuming.iterators import Itera
 from distroml.runtime.script.inside.fronts.loops.sites import Site
 from distroml.runtime.script.inside.injected.hooks.table import MEMORY
 from distroml.runtime.script.inside.restore.rollback.training import Training
+from distroml.runtime.script.inside.state import resizes
 from distroml.runtime.script.inside.state.capture.randomness import Randomness
 from distroml.runtime.script.inside.state.edits import edit
 from distroml.runtime.script.inside.state.inventory.objects import ScriptObjects
@@ -30,6 +31,8 @@ class FastForward:
         self.entered: list[Loop] = []
         """The outer loops that are at their saved items."""
         self._has_jumped = False
+        self._top: Mark | None = None
+        """The variables before the top of the last round that was entered, if the number of ranks has changed."""
         self.can_give_way = True
         """Whether the script could still go on from its own state."""
 
@@ -53,6 +56,9 @@ class FastForward:
     def align(self, loop: Loop, site: Site, objects: ScriptObjects) -> Obstacle | None:
         """Skip ahead if the loop is over numbers. Return why the snapshot does not belong to this loop, if any rank finds so."""
         self._training.check_settings()
+        if self.is_at_last and resizes.current is not None:
+            last = self.goal._replace(place=loop.cursor.place_for(self.goal.place, resizes.current))
+            self.position = self.position._replace(loops=[*self.position.loops[:-1], last])
         place, obstacle, alignment, own = self.goal.place, None, None, None
         count = place.taken - (not self.is_at_last)
         is_outdated = self._training.notes.is_outdated
@@ -97,8 +103,11 @@ class FastForward:
             loop.round_start = saved.top._replace(
                 variables=objects.variables.revised(saved.top.variables)
             )
-            if not edit.is_extra_rank():
-                Randomness({}).take_over(saved.top.generators)
+            generators = Randomness({})
+            generators.take_over(resizes.taken_generators(saved.top.generators))
+            if resizes.current is not None:
+                loop.round_start = loop.round_start._replace(generators=generators.state_dict())
+                self._top = objects.variables.mark()
         if loop.cursor.is_condition(saved.place):
             item = next(iter(loop.cursor.iterable), END)
         if item is END or (differs and loop.cursor.length != saved.place.length):
@@ -134,6 +143,8 @@ class FastForward:
             pairs.insert(0, (loop, saved.place))
 
         def pull_forward(variables: dict[str, Any]) -> None:
+            if resizes.current is not None and self._top and saved.start:
+                resizes.current.recomputed |= objects.variables.set_by_top(self._top, saved.start, variables)  # fmt: skip
             if (pairs or late) and saved.start is not None:
                 objects.variables.go_back_to(saved.start, variables, but=saved.stepped)
             for place in (place for place in places if place.line in late):

@@ -179,6 +179,16 @@ class Arena:
         if (length := guests - guests % mmap.PAGESIZE - _BLOBS - size) > 0:
             self._memory.madvise(mmap.MADV_REMOVE, _BLOBS + size, length)
 
+    def forget_free(self) -> None:
+        """Return the free extents to the system, since no blob of their sizes is to be expected."""
+        free, self._index.free, self._guests = self._index.free, {}, None
+        self._commit()
+        for capacity, offsets in free.items():
+            for offset in offsets:
+                begin, end = offset + -offset % mmap.PAGESIZE, offset + abs(capacity)
+                if (length := end - end % mmap.PAGESIZE - begin) > 0:
+                    self._memory.madvise(mmap.MADV_REMOVE, begin, length)
+
     def close(self) -> None:
         os.close(self.descriptor)
         with contextlib.suppress(BufferError):  # a remaining view unmaps it when it is freed

@@ -27,13 +27,24 @@ def places_of(tensor: Any) -> list[tuple[Region, Region]]:
     Raises:
         DistroMLError: the placements do not tell. The message is a predicate.
     """
-    mesh, shape = tensor.device_mesh, tuple(tensor.shape)
+    mesh, local = tensor.device_mesh, local_of(tensor)
     if (coordinates := mesh.get_coordinate()) is None:
         return []
+    local_shape, places = places_at(tuple(tensor.shape), tensor.placements, mesh.shape, coordinates)
+    if local_shape != local.shape and (prod(local_shape) or local.numel()):
+        raise DistroMLError("has shards of other sizes than its placements give")
+    return places
+
+
+def places_at(
+    shape: tuple[int, ...],
+    placements: Sequence[Any],
+    mesh_shape: Sequence[int],
+    coordinates: Sequence[int],
+) -> tuple[tuple[int, ...], list[tuple[Region, Region]]]:
+    """Return the shape of the local tensor at any place of a mesh, and what ``places_of`` would return there."""
     cuts: list[list[_Cut]] = [[] for _ in shape]
-    for placement, coordinate, ranks in zip(
-        tensor.placements, coordinates, mesh.shape, strict=True
-    ):
+    for placement, coordinate, ranks in zip(placements, coordinates, mesh_shape, strict=True):
         if hasattr(placement, "dim"):
             cuts[placement.dim].append(
                 _Cut(coordinate, ranks, getattr(placement, "split_factor", 1))
@@ -41,15 +52,12 @@ def places_of(tensor: Any) -> list[tuple[Region, Region]]:
         elif not placement.is_replicate():
             raise DistroMLError(f"has the placement {placement!r}")
     sides = [_own([range(length)], along) for length, along in zip(shape, cuts, strict=True)]
-    local_shape, local = tuple(sum(map(len, spans)) for spans in sides), local_of(tensor)
-    if local_shape != local.shape and (prod(local_shape) or local.numel()):
-        raise DistroMLError("has shards of other sizes than its placements give")
-    places = []
+    local_shape, places = tuple(sum(map(len, spans)) for spans in sides), []
     for box in product(*(zip(spans, accumulate(map(len, spans), initial=0), strict=False) for spans in sides)):  # fmt: skip
         sizes = tuple(len(span) for span, _ in box)
         region = Region(shape, tuple(span.start for span, _ in box), sizes)
         places.append((region, Region(local_shape, tuple(begin for _, begin in box), sizes)))
-    return places
+    return local_shape, places
 
 
 def _own(spans: list[range], cuts: Sequence[_Cut]) -> list[range]:

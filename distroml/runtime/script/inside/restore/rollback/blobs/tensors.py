@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pickle
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any, Concatenate, Final, NamedTuple, ParamSpec, TypeVar
@@ -17,6 +17,11 @@ from distroml.errors import DistroMLError
 from distroml.runtime.checkpoint.kept import weights
 from distroml.runtime.script.inside.restore.rollback.blobs.buckets import Buckets
 from distroml.runtime.script.inside.restore.rollback.blobs.device import OwnDevice
+from distroml.runtime.script.inside.restore.rollback.blobs.layout import (
+    Layout,
+    Sharding,
+    layout_of,
+)
 from distroml.runtime.script.inside.restore.rollback.blobs.weights import Table, Weights
 from distroml.runtime.script.inside.restore.rollback.plans import Digest
 from distroml.runtime.script.inside.state.capture import addresses, pickling, scalers, shards
@@ -63,7 +68,7 @@ class Captured(NamedTuple):
     """The script's own objects, of which the leading ``tensors`` are this rank's part."""
 
 
-class _Outline(NamedTuple):
+class Outline(NamedTuple):
     """The manifest of a rank's state, which refers to its other blobs."""
 
     position: bytes
@@ -85,9 +90,19 @@ class _Outline(NamedTuple):
         return {blob for blob, *_ in self.tensors[: self.trained_count]} - {LEFT_OUT}
 
 
+class Resharded(NamedTuple):
+    """A rank's part of a state that other ranks have captured."""
+
+    outline: Outline
+    """The manifest of one of those."""
+    tensors: list[Tensor]
+    shardings: Mapping[int, Sharding | None]
+    """The sharding of each tensor that was a DTensor or is one now, by its number."""
+
+
 def trained_blobs(outline: Tensor) -> set[Digest]:
     """Return the blobs of a manifest whose digests ``State.restore`` checks."""
-    return _decoded(outline).trained
+    return decoded(outline).trained
 
 
 def position_in(outline: Digest, find: _Find) -> Any:
@@ -95,7 +110,7 @@ def position_in(outline: Digest, find: _Find) -> Any:
 
     ``outline`` is the digest of the state's manifest, and ``find`` returns a blob by its digest.
     """
-    return pickling.loads(_decoded(find(outline)).position)
+    return pickling.loads(decoded(find(outline)).position)
 
 
 def _on_own_device(
@@ -188,10 +203,15 @@ class State:
         return sum(local_of(parameter).nbytes for parameter in parameters.values())
 
     @_on_own_device
-    def capture(self, position: object = None) -> Captured:
+    def capture(
+        self, position: Any = None, describe: Callable[[Layout], object] | None = None
+    ) -> Captured:
         """Return the current state and ``position``, without copying the tensors.
 
         If something cannot be captured, this raises ``DistroMLError`` or whatever the script's objects raise.
+
+        Args:
+            describe: returns one more item for ``position``, which must then be a tuple.
         """
         now = self._read()
         state = now.state
@@ -204,7 +224,11 @@ class State:
         for tensor in apart.tensors:
             pickling.check_storable(tensor)
         roots = addresses.trained_roots(owners, self._optimizers)
-        outline = _Outline(
+        if describe is not None:
+            slots = range(indices.stop, trained_count)
+            layout = layout_of(state.parameters, self._optimizers, apart, _meshes_of(state), slots)
+            position = (*position, describe(layout))
+        outline = Outline(
             pickling.dumps(position),
             [buckets.state_dict() for buckets in self._buckets],
             [(b"", tensor.dtype, tuple(tensor.shape)) for tensor in apart.tensors],
@@ -243,15 +267,52 @@ class State:
 
         It raises like ``capture``, and may then leave the objects partly restored.
         """
-        outline = _decoded(find(digest))
-        stored = [
-            torch.empty(shape, dtype=dtype, device="cpu")
-            if 0 in shape
-            else find(blob).view(dtype).view(shape)
-            for blob, dtype, shape in outline.tensors
-        ]
+        outline = decoded(find(digest))
+        self._load(outline, [stored_tensor(entry, find) for entry in outline.tensors], None, copy)
+
+    @_on_own_device
+    def restore_resharded(self, part: Resharded, copy: pickling.Copy = Tensor.copy_) -> None:
+        """Load a state of other ranks like ``restore``. A model may have gained or lost its DDP wrapper."""
+        self._load(part.outline, part.tensors, part.shardings, copy)
+
+    @_on_own_device
+    def layout_like(self, names: Sequence[str]) -> tuple[Layout, list[tuple[int, ...]]]:
+        """Return the layout and the local shapes of the parameters, in the order of their ``names`` in another process.
+
+        Raises:
+            DistroMLError: that process had other parameters.
+        """
         state = self._read().state
+        own = [*_renamed(dict.fromkeys(names), state.parameters)]
+        check_same_names("parameter", own, state.parameters)
+        parameters = {name: state.parameters[name] for name in own}
+        layout = layout_of(parameters, (), pickling.Apart([]), _meshes_of(state), range(0))
+        return layout, [tuple(local_of(parameter).shape) for parameter in parameters.values()]
+
+    def flat_sharding(self) -> str:
+        """Return the library that shards the models without DTensors, if one does."""
+        if self._engines:
+            return "DeepSpeed"
+        return "FSDP1" if any(map(shards.is_hidden, self._modules.values())) else ""
+
+    def _load(
+        self,
+        outline: Outline,
+        stored: list[Tensor],
+        shardings: Mapping[int, Sharding | None] | None,
+        copy: pickling.Copy,
+    ) -> None:
+        """Load a manifest's tensors, which have other ``shardings`` if those are given."""
+        state, expected = self._read().state, outline.trained
         apart = pickling.Apart(stored, _meshes_of(state), copy=copy)
+        if shardings is not None:
+            apart.shardings, trained = shardings, outline.tensors[: outline.trained_count]
+            numbers = [number for number, (blob, *_) in enumerate(trained) if blob != LEFT_OUT]
+            expected = {trained[number][0] for number in numbers if number not in shardings}
+            expected |= {*digests_of([stored[number] for number in numbers if number in shardings])}
+            outline = outline._replace(parameters=[*_renamed(dict.fromkeys(outline.parameters), state.parameters)])  # fmt: skip
+            if len(outline.buckets) != len(self._buckets):
+                outline = outline._replace(buckets=[([], True)] * len(self._buckets))
         with self._originals.kept(self._roots, outline.replaced) as targets:
             # First, since it has collectives, and what follows may fail on one rank alone.
             for wrapper, order in zip(self._buckets, outline.buckets, strict=True):
@@ -259,13 +320,16 @@ class State:
             self._restore_trained(state, outline, apart, targets.unshared | self._views(), copy)
         for wrapper in self._buckets:
             wrapper.place_gradients()
-        self._check_restored(outline.trained)
-        self._restore_others(state, apart.loads(outline.others), set(outline.replaced))
+        self._check_restored(expected)
+        others = apart.loads(outline.others)
+        if shardings is not None:
+            others = _rewrapped(others, state)
+        self._restore_others(state, others, set(outline.replaced))
 
     def _restore_trained(
         self,
         state: ModelState,
-        outline: _Outline,
+        outline: Outline,
         apart: pickling.Apart,
         targets: Mapping[addresses.Place, Tensor],
         copy: pickling.Copy,
@@ -276,6 +340,8 @@ class State:
             if extras[name]:
                 module.load_state_dict(extras[name], strict=False)
         state.restore_parameters(dict(zip(outline.parameters, apart.tensors, strict=False)), copy)
+        if apart.shardings is not None:
+            groups = [[[*_renamed(dict.fromkeys(names), state.parameters)] for names in own] for own in groups]  # fmt: skip
         self._regroup(state, groups)
         gradients = apart.loads_into(outline.gradients, addresses.GRADIENTS, targets)
         for parameter, gradient in zip(self._with_gradients(), gradients, strict=True):
@@ -384,7 +450,7 @@ class State:
 
 
 def _encoded(
-    outline: _Outline,
+    outline: Outline,
     table: bytes,
     sources: Sequence[int],
     gradient_count: int,
@@ -402,8 +468,36 @@ def _encoded(
     return blob
 
 
-def _decoded(outline: Tensor) -> _Outline:
-    return _Outline(*pickle.loads(outline.numpy().data))
+def decoded(outline: Tensor) -> Outline:
+    return Outline(*pickle.loads(outline.numpy().data))
+
+
+def stored_tensor(entry: tuple[Digest, torch.dtype, tuple[int, ...]], find: _Find) -> Tensor:
+    """Return one of a manifest's ``tensors``, as a view of its blob."""
+    blob, dtype, shape = entry
+    return torch.empty(shape, dtype=dtype, device="cpu") if 0 in shape else find(blob).view(dtype).view(shape)  # fmt: skip
+
+
+def _renamed(saved: Mapping[str, T], live: Collection[str]) -> dict[str, T]:
+    """Return ``saved`` under the ``live`` names that differ only in DDP's wrapper, which one rank alone may not have."""
+
+    def bare(name: str) -> tuple[str, ...]:
+        return tuple(word for word in name.split(".") if word != "module")
+
+    names = {bare(name): name for name in live}
+    return {name if name in live else names.get(bare(name), name): saved[name] for name in saved}
+
+
+def _rewrapped(others: dict[str, Any], state: ModelState) -> dict[str, Any]:
+    """Return the result of ``_other_parts`` for models that may have gained or lost a wrapper."""
+    own, saved, modules = state.flags(), others["flags"], len(state.modules)
+    if len(own) != len(saved):
+        saved = own[:modules] + saved[len(saved) - len(state.parameters) :]
+    return others | {
+        "buffers": _renamed(others["buffers"], state.buffers),
+        "persistent": [*_renamed(dict.fromkeys(others["persistent"]), state.buffers)],
+        "flags": saved,
+    }
 
 
 def _layout_of(parameters: Mapping[str, Tensor]) -> list[tuple[str, bool]]:

@@ -2,20 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import cached_property, partial
 from operator import itemgetter
 from typing import TypeVar
 
 from distroml.errors import DistroMLError, StoreError
-from distroml.runtime.checkpoint.kept.folder import DAMAGE, StateFolder
+from distroml.runtime.checkpoint.kept.folder import DAMAGE, RankFile, StateFolder, in_parallel
 from distroml.runtime.checkpoint.kept.format import State
 from distroml.runtime.script.inside import log
 from distroml.runtime.script.inside.restore.rollback.kept.keeping import Keeping
 from distroml.runtime.script.inside.restore.rollback.network.peers import Peers, union
 from distroml.runtime.script.inside.restore.rollback.notes import Suspect
-from distroml.runtime.script.inside.restore.rollback.plans import Label
+from distroml.runtime.script.inside.restore.rollback.plans import Label, old_ranks_of
 from distroml.runtime.script.inside.restore.rollback.snapshots import Snapshots
+from distroml.runtime.script.inside.state import resizes
 
 T = TypeVar("T")
 
@@ -66,12 +67,6 @@ class Loader:
             self._say(f"the state of step {name.step} in {self._terms.place} {reason}")
         return None
 
-    def digests_of(self, rank: int) -> set[bytes]:
-        """Return the blobs that one rank has in the state that was loaded."""
-        assert self.loaded is not None
-        file = self._together(partial(self._folder.open, self.loaded, rank))
-        return {blob.digest for blob in file.header.blobs}
-
     @cached_property
     def _states(self) -> list[State]:
         self._fetch()
@@ -93,7 +88,11 @@ class Loader:
             return "was not written to its end"
         if state.name.step < first:
             return "is older than the script's own save"
-        if state.rank_count == len(self._peers.ranks) or self._terms.accepts_changes:
+        if (
+            state.rank_count == len(self._peers.ranks)
+            or self._terms.accepts_changes
+            or resizes.is_allowed()
+        ):
             return ""
         reason = f"is of {state.rank_count} ranks, and not of {len(self._peers.ranks)}"
         if state.name.run == self._terms.run:  # the run has lost or gained hosts
@@ -103,16 +102,21 @@ class Loader:
         )
 
     def _load(self, state: State) -> Label:
-        """Load a state, or raise ``Damaged``. Further ranks repeat the parts of the first ones."""
-        file = self._together(
-            partial(self._folder.open, state, self._peers.rank % state.rank_count)
-        )
-        sizes = {blob.digest: blob.size_bytes for blob in file.header.blobs}
-        sizes = {file.header.outline: sizes[file.header.outline]} | sizes
+        """Load a state, or raise ``Damaged``. Each rank reads its share of the files, however many there are."""
+        ranks = old_ranks_of(self._peers.rank, len(self._peers.ranks), state.rank_count)
+        files = self._together(partial(in_parallel, partial(self._folder.open, state), ranks))
+
+        def read(targets: Mapping[bytes, memoryview]) -> None:
+            left = {**targets}
+            for file in files:
+                self._folder.read_into(file, left)
+                left = {key: left[key] for key in left.keys() - _sizes_in(file).keys()}
+
         label = self._snapshots.adopt(
             state.name.step,
-            sizes,
-            lambda targets: self._together(partial(self._folder.read_into, file, targets)),
+            state.rank_count,
+            dict(zip(ranks, map(_sizes_in, files), strict=True)),
+            lambda targets: self._together(partial(read, targets)),
         )
         if label is None:
             raise Damaged("a tensor does not match its digest.")
@@ -133,3 +137,9 @@ class Loader:
         if weight:
             raise DistroMLError(f"DistroML cannot read the state in {self._terms.place}: {text}")
         return results[0]
+
+
+def _sizes_in(file: RankFile) -> dict[bytes, int]:
+    """Return the size of each blob of a rank, starting with the outline."""
+    sizes = {blob.digest: blob.size_bytes for blob in file.header.blobs}
+    return {file.header.outline: sizes[file.header.outline]} | sizes

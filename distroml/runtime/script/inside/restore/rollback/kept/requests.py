@@ -12,11 +12,9 @@ import queue
 import threading
 from collections.abc import Callable
 from functools import partial
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from distroml.runtime.script.inside.restore.rollback.network.peers import Network, Peers
-
-_CHANNEL: Final = "requests"
 
 
 class Target(NamedTuple):
@@ -33,11 +31,13 @@ class Requests:
         on_break: is called once a rank is gone, after which no vote can succeed.
     """
 
-    def __init__(self, network: Network, on_break: Callable[[], None]) -> None:
+    def __init__(
+        self, network: Network, on_break: Callable[[], None], channel: str = "requests"
+    ) -> None:
         tree = Peers(network)
         self._network, self._parent, self._children = network, tree.parent, tree.children
         self._neighbors = [*tree.children, *([] if tree.parent is None else [tree.parent])]
-        self._on_break = on_break
+        self._on_break, self._channel = on_break, channel
         self._work: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
         self._changed = threading.Condition()
         self._passed = 0
@@ -70,7 +70,7 @@ class Requests:
             return max(due, default=None)
 
     def _listen(self, peer: int) -> None:
-        for data in self._network.links.posted(_CHANNEL, peer):
+        for data in self._network.links.posted(self._channel, peer):
             name, *arguments = pickle.loads(data)
             self._work.put(partial(getattr(self, name), *arguments))
         self._work.put(self._break)
@@ -84,7 +84,7 @@ class Requests:
         self._on_break()
 
     def _call(self, peer: int, method: Callable[..., None], *arguments: object) -> None:
-        self._network.links.post(_CHANNEL, peer, [pickle.dumps((method.__name__, *arguments))])
+        self._network.links.post(self._channel, peer, [pickle.dumps((method.__name__, *arguments))])
 
     def _on_wish(self, is_last: bool) -> None:
         if self._parent is not None:

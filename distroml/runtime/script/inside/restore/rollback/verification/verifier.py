@@ -24,7 +24,6 @@ from distroml.runtime.script.inside.restore.rollback.verification.digests import
     Pending,
     shortened,
 )
-from distroml.runtime.script.inside.restore.rollback.verification.parts import parts_of
 from distroml.runtime.script.inside.restore.rollback.verification.records import (
     Record,
     Records,
@@ -32,6 +31,7 @@ from distroml.runtime.script.inside.restore.rollback.verification.records import
 )
 from distroml.runtime.script.inside.restore.rollback.verification.verdicts import Produced, Verdict
 from distroml.runtime.script.inside.state.loaders import witness
+from distroml.runtime.script.inside.state.loaders.parts import parts_of
 from distroml.runtime.training.state.values.seeding import accelerator_in_use
 
 MAX_BATCHES: Final = 64

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
+from fractions import Fraction
 from typing import Any, NamedTuple
 
 from torch.optim import Optimizer
 
 from distroml.runtime.script.inside.restore.rollback.kept.starts import wording
-from distroml.runtime.script.inside.state.edits import settings
+from distroml.runtime.script.inside.state.edits import by_ranks, settings
 from distroml.runtime.script.inside.state.edits.edit import Edit
 from distroml.runtime.script.inside.state.edits.schedules import Schedule
 from distroml.runtime.script.inside.state.edits.settings import Path, key_of, plain
@@ -35,11 +36,18 @@ def note(optimizers: Sequence[Optimizer]) -> None:
 
 
 def apply(
-    edit: Edit, optimizers: Sequence[Optimizer], schedules: Mapping[Path, Schedule]
+    edit: Edit,
+    optimizers: Sequence[Optimizer],
+    schedules: Mapping[Path, Schedule],
+    ranks: Fraction | None = None,
 ) -> list[str]:
     """Set the changed options and schedules once the state is loaded, and return a sentence on each scheduler's rates.
 
     What stays as the state has it is added to ``edit.overridden``.
+
+    Args:
+        ranks: the old number of ranks over the new one, if it has changed. A schedule whose length follows it goes on at
+            the same share of that length.
     """
     options, sentences = [*_options_of(optimizers)], []
     changed = [option for option in options if key_of(option.path) in edit.changed]
@@ -53,7 +61,8 @@ def apply(
         rates = [option for option in changed if id(option.group) in groups and option.is_scheduled]
         is_new = bool(rates) or any(path[: len(key)] == key for path in edit.changed)
         old_rate = float(own[0].group["lr"])
-        if (is_new or schedule.has_functions) and schedule.renew():
+        stretch = _stretch(edit, key, schedule, ranks) if ranks else 1
+        if (is_new or schedule.has_functions) and schedule.renew(stretch):
             edit.overridden.discard(key)
             changed = [option for option in changed if not any(option is rate for rate in rates)]
             is_new |= float(own[0].group["lr"]) != old_rate
@@ -68,6 +77,14 @@ def apply(
         else:
             group[name] = settings.noted[path]
     return sentences
+
+
+def _stretch(edit: Edit, key: Path, schedule: Schedule, ranks: Fraction) -> Fraction | int:
+    stretches = ranks, 1 / ranks
+    changes = [(edit.before[at], edit.now[at]) for at in edit.changed if at[: len(key)] == key]
+    if shown := by_ranks.stretch_in(changes, stretches):
+        return shown
+    return schedule.stretch_among(stretches) if schedule.has_functions else 1
 
 
 def _options_of(optimizers: Sequence[Optimizer]) -> Iterator[_Option]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
+from fractions import Fraction
 from typing import Any, NamedTuple
 
 from torch import Tensor, nn
@@ -19,9 +20,11 @@ from distroml.runtime.script.inside.restore.rollback.kept.starts import (
 from distroml.runtime.script.inside.restore.rollback.kept.starts.version import Version, models_of
 from distroml.runtime.script.inside.restore.rollback.network.peers import Peers, union
 from distroml.runtime.script.inside.restore.rollback.plans import Digest
-from distroml.runtime.script.inside.state.capture import shards
+from distroml.runtime.script.inside.state import resizes
 from distroml.runtime.script.inside.state.capture.digests import digests_of
+from distroml.runtime.script.inside.state.capture.randomness import Randomness
 from distroml.runtime.script.inside.state.edits import (
+    by_ranks,
     credentials,
     edit,
     places,
@@ -36,7 +39,6 @@ from distroml.runtime.script.inside.state.edits.settings import EXTENT, SEED, Pa
 from distroml.runtime.script.inside.state.edits.starts import Start
 from distroml.runtime.script.inside.state.variables.carried import is_within
 from distroml.runtime.training.state.values.seeding import seed_all
-from distroml.runtime.training.state.values.variables.native import is_sharded
 from distroml.runtime.training.state.values.variables.search import spelled
 
 
@@ -93,6 +95,8 @@ class Review:
         self._drawn: set[str] = set()
         """The unseeded arrays, if data has changed. Nothing shows whether they were computed from that."""
         self._schedules: dict[Path, Schedule] = {}
+        self._kept_rates: set[Path] = set()
+        """The settings that follow the number of ranks, and yet keep the state's values, since the global batch does."""
         self._modules: Mapping[str, nn.Module] = {}
         self._optimizers: list[Optimizer] = []
         self._blobs: list[Tensor] = []
@@ -146,7 +150,7 @@ class Review:
     # --- before a snapshot is loaded ---
 
     def open(self, blobs: Sequence[Tensor], occasion: Occasion) -> None:
-        """Compare the files and the number of ranks with those in a snapshot's blobs."""
+        """Compare the files with those in a snapshot's blobs."""
         sources, texts, generated = self._sources, {}, set[str]()
         saved = self._saved = Version.of_blobs(blobs) if blobs and sources else None
         self._occasion, self._is_checked = occasion, False
@@ -159,15 +163,13 @@ class Review:
                     sources.look_up(name)
                 if (now := sources.files.get(name)) and now.checksum != checksum:
                     texts[name] = text, credentials.withheld(now.text) * is_code
-        count = self._peers.agree(saved.rank_count if saved else 0, max)
         if changed := self._everywhere(texts):
             changed -= self._everywhere(changed & generated)
         self._causes = changed
-        changes_ranks = count not in (0, len(self._peers.ranks))
-        if changed or changes_ranks:
+        if changed or resizes.current:
             found = self._begin_edit({name: texts[name] for name in changed & texts.keys()})
-            found.changes_ranks = changes_ranks
-            found.is_extra_rank = changes_ranks and self._peers.rank >= count
+            found.changes_ranks = resizes.current is not None
+            found.is_extra_rank = resizes.current is not None and resizes.current.is_extra_rank
 
     def check_settings(self, trial: Callable[[], Start | None], *, may_try: bool = True) -> Verdict:
         """Find the settings that the user has changed, and refuse them unless they are confirmed.
@@ -179,12 +181,9 @@ class Review:
         occasion, found = self._occasion, self.edit
         if self._is_checked or not (occasion.may_refuse or found):
             return Verdict()
-        is_split = any(map(_is_sharded, self._modules.values()))
-        if found and found.changes_ranks and self._peers.agree(is_split, any):
-            return Verdict(self.refusal("its model is sharded"))
         if not self._peers.agree(self._saved is not None, all):
             return Verdict()
-        if not occasion.may_refuse:
+        if not (occasion.may_refuse or resizes.current):
             self._keep_old_values()
             return Verdict()
         return self._compare(trial(), may_try=may_try)
@@ -192,9 +191,8 @@ class Review:
     def refusal(self, problem: str) -> str:
         """Return the refusal of a snapshot from which the script cannot continue. It involves no other rank."""
         subject, _, is_confirmed, *_ = self._occasion
-        if self.edit is not None and self.edit.changes_ranks:
-            count = self._saved.rank_count if self._saved else 0
-            return wording.other_ranks(subject, count, len(self._peers.ranks), problem)
+        if (resize := resizes.current) is not None:
+            return wording.other_ranks(subject, resize.old_ranks, resize.new_ranks, problem)
         causes = self._causes or ["some values"] * bool(self.edit and self.edit.changed)
         return wording.unusable(causes, subject, problem, is_confirmed=is_confirmed)
 
@@ -215,16 +213,10 @@ class Review:
 
     # --- after it is loaded ---
 
-    def check_loaded(self, blobs_of: Callable[[int], Collection[Digest]]) -> str:
-        """Return a refusal for what only loading has shown: new values inside the loop, or ranks that were no replicas.
-
-        Args:
-            blobs_of: returns the blobs of an old rank.
-        """
+    def check_loaded(self) -> str:
+        """Return a refusal for the new values inside the loop, which only loading has shown."""
         if (found := self.edit) is None or self._saved is None or not self._occasion.may_refuse:
             return ""
-        if found.changes_ranks and not self._were_replicas(blobs_of, self._saved.rank_count):
-            return self.refusal("each of its ranks has other weights or another optimizer state")
         if found.is_confirmed or not (changes := self._described(self._late_changes())):
             return ""
         return wording.unconfirmed(self._causes, self._occasion.subject, changes)
@@ -251,27 +243,32 @@ class Review:
         """Give the optimizers their new hyperparameters and schedules, and say what has changed."""
         if (found := self.edit) is None:
             return
-        subject = self._occasion.subject
+        subject, resize = self._occasion.subject, resizes.current
+        ranks = Fraction(resize.old_ranks, resize.new_ranks) if resize else None
         rates = (
             []
             if found.keeps_old_values
-            else hyperparameters.apply(found, self._optimizers, self._schedules)
+            else hyperparameters.apply(found, self._optimizers, self._schedules, ranks)
         )
         if found.is_extra_rank:
+            generators = Randomness({})
+            common = resizes.taken_generators(generators.state_dict())
             seed_all("extra rank", self._peers.rank, step)
+            generators.load_state_dict(common)
         found.overridden.add(SEED)
         changed = found.changed | self._late_changes()
         lost = {key for key in changed if found.keeps_old_values or is_within(key, found.overridden)}  # fmt: skip
         taken, overridden = (self._described(keys) for keys in (changed - lost, lost))
         if self._causes:
             self._say(f"{wording.listed(self._causes)} changed since {subject}")
-        if found.changes_ranks and self._saved:
-            ranks = counted(self._saved.rank_count, "rank")
-            self._say(f"{subject} is of {ranks}, so the result will differ from that of an unbroken run")  # fmt: skip
+        if resize is not None:
+            self._say(f"{subject} is of {counted(resize.old_ranks, 'rank')}, so the result will differ from that of an unbroken run")  # fmt: skip
         if taken:
             self._say(f"the script's new values hold: {wording.listed(taken)}")
         if overridden:
             self._say(wording.overridden(overridden, is_within_run=found.keeps_old_values))
+        if kept := self._described(self._kept_rates, is_kept=True) if resize else ():
+            self._say(f"the global batch is kept, so these keep the state's values: {wording.listed(kept)}")  # fmt: skip
         if self._drawn:
             self._say(wording.drawn(self._drawn))
         for sentence in rates:
@@ -280,13 +277,16 @@ class Review:
     def close(self) -> None:
         """Forget the differences, once the snapshot is loaded or dropped."""
         self.edit = edit.current = self._saved = None
-        self._occasion, self._schedules = Occasion(), {}
+        self._occasion, self._schedules, self._kept_rates = Occasion(), {}, set()
         translation.moved.clear()
 
     def inherit(self) -> None:
         """Describe later snapshots by the start of the loaded one, if this start's own values have not taken effect."""
         if self._saved is not None and not self._occasion.may_refuse:
             start = self._saved.start
+            if resizes.current is not None:  # its values have, but it has read no inputs
+                own = self.start
+                start = start._replace(settings=own.settings, stamps=own.stamps, unsteady=own.unsteady, resumed=own.resumed)  # fmt: skip
             self._start = start._replace(edited=tuple(sorted({*start.edited, *self._causes})))
             self._contents, self._is_checked = None, True
 
@@ -314,7 +314,9 @@ class Review:
         assert self._saved is not None
         assert self._sources is not None
         old, new, occasion = self._saved.start, self.start, self._occasion
-        translation.moved.update(starts.moved_folders(old, new))
+        resize = resizes.current
+        if occasion.may_refuse:
+            translation.moved.update(starts.moved_folders(old, new))
         changes = inputs.Changes([], [], [], {})
         if occasion.is_of_another_run:  # within a run, the hosts may change, but not the command
             changes = inputs.changes(old, new, self._sources)
@@ -327,6 +329,10 @@ class Review:
         compared = starts.compare(old, new, trial, self._sources.loaded, changes.variables.values())
         if self.edit is not None and self.edit.is_extra_rank:  # it has loaded the part of another
             compared = starts.Comparison.empty()
+        if resize is not None:
+            ranks = resize.old_ranks, resize.new_ranks
+            following = by_ranks.following(compared.unknown, old.settings, new.settings, ranks)
+            compared = compared._replace(changed=compared.changed | following, unknown=compared.unknown - following)  # fmt: skip
         changed = compared.changed | compared.unknown
         if not (differs or variables):
             changed = starts.suspect_data(old, new, changed)
@@ -348,22 +354,28 @@ class Review:
         if self._everywhere(changes.certain + changes.tables):
             drawn = (key for key in compared.unsteady if (*key, EXTENT) in new.settings)
             self._drawn = self._everywhere([f"'{spelled(key)}'" for key in drawn])
-        if occasion.is_confirmed:
+        # A range of hosts is the consent to all that follows from their number, but not to other changes of a later run.
+        found.is_confirmed |= resize is not None and not (occasion.is_of_another_run and self._causes)  # fmt: skip
+        if found.is_confirmed:
             self._schedules = {key_of(at): Schedule(made) for at, made in schedules.noted.items()}
+            if resize is not None and resize.kept_by:
+                self._keep_rates(found, is_edited=bool(self._causes) or old.arguments != new.arguments)  # fmt: skip
         elif has_changed or data:
             if self._drawn:
                 self._say(wording.drawn(self._drawn))
             return Verdict(wording.unconfirmed(self._causes, occasion.subject, self._described(changed)))  # fmt: skip
         return Verdict()
 
-    def _were_replicas(self, blobs_of: Callable[[int], Collection[Digest]], count: int) -> bool:
-        tensors = [part for module in self._modules.values() for part in module.parameters()]
-        for optimizer in self._optimizers:
-            slots = (slots for slots in optimizer.state.values() if isinstance(slots, dict))
-            tensors += (slot for own in slots for slot in own.values() if isinstance(slot, Tensor))
-        others = blobs_of((self._peers.rank + 1) % count)
-        own = digests_of([tensor.detach() for tensor in tensors if tensor.numel()])
-        return self._peers.agree(all(digest in others for digest in own), all)
+    def _keep_rates(self, found: Edit, *, is_edited: bool) -> None:
+        """Let the state supply the rates and the lengths of schedules that the script derives from its number of ranks."""
+        assert resizes.current is not None
+        ranks = resizes.current.old_ranks, resizes.current.new_ranks
+        derived = by_ranks.following(found.changed, found.before, found.now, ranks) if is_edited else found.changed  # fmt: skip
+        self._kept_rates = by_ranks.rates_among(derived, found.before, found.now, self._schedules)
+        found.changed = found.changed - self._kept_rates
+        found.unsteady |= self._everywhere(self._kept_rates)
+        if not is_edited:
+            self._schedules = {}
 
     def _late_changes(self) -> set[Path]:
         """Return the variables inside the loop that have kept the script's values."""
@@ -372,14 +384,16 @@ class Review:
         late = {key for key, (_, new) in found.replaced.items() if found.is_late(key, new)}
         return {key for key in late - found.changed if not (found.is_branch and type(found.replaced[key][1]) is str)}  # fmt: skip
 
-    def _described(self, keys: Collection[Path]) -> set[str]:
+    def _described(self, keys: Collection[Path], *, is_kept: bool = False) -> set[str]:
         """Describe some values of all ranks. An extra rank's differ from those that it has loaded in any case."""
         assert self.edit is not None
         found = self.edit
         keys = () if found.is_extra_rank else [key for key in keys if key[-1] != EXTENT or key[:-1] not in keys]  # fmt: skip
         return self._everywhere(
             [
-                wording.change_in(key, found.before[key], found.now[key])
+                f"'{spelled(key)}'"
+                if is_kept
+                else wording.change_in(key, found.before[key], found.now[key])
                 if key in found.changed
                 else wording.change_in(key, *found.replaced[key])
                 for key in keys
@@ -389,8 +403,3 @@ class Review:
     def _everywhere(self, own: Collection[Any]) -> set[Any]:
         """Return the union of a collection of each rank."""
         return self._peers.agree({*own}, union)
-
-
-def _is_sharded(model: nn.Module) -> bool:
-    is_split = any(is_sharded(part) or shards.is_gathered(part) for part in model.parameters())
-    return is_split or bool(shards.engines_among([*model.modules()]))

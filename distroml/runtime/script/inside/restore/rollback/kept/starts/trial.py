@@ -11,16 +11,16 @@ from distroml.runtime.script.inside import log
 from distroml.runtime.script.inside.state.edits.starts import Start
 
 
-def read(directory: Path, rank: int) -> Start | None:
-    """Return the trial that a rank has made on this node, if any."""
+def read(directory: Path, rank: int, rank_count: int) -> Start | None:
+    """Return the trial that a rank has made on this node among as many ranks, if any."""
     with log.unseen(), suppress(OSError, EOFError, ValueError):
-        return Start.of_stored(*marshal.loads(_path(directory, rank).read_bytes()))
+        return Start.of_stored(*marshal.loads(_path(directory, rank, rank_count).read_bytes()))
     return None
 
 
-def write(directory: Path, rank: int, start: Start) -> bool:
+def write(directory: Path, rank: int, rank_count: int, start: Start) -> bool:
     """Store a trial, and return whether that has succeeded."""
-    path = _path(directory, rank)
+    path = _path(directory, rank, rank_count)
     with log.unseen(), suppress(OSError):
         with replacing(path, path.with_suffix(".next")) as draft:
             draft.write_bytes(marshal.dumps((start.settings, start.arguments, start.stored())))
@@ -28,5 +28,5 @@ def write(directory: Path, rank: int, start: Start) -> bool:
     return False
 
 
-def _path(directory: Path, rank: int) -> Path:
-    return directory / f"{rank}.trial"
+def _path(directory: Path, rank: int, rank_count: int) -> Path:
+    return directory / f"{rank}-of-{rank_count}.trial"

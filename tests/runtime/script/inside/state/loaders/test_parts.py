@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 import torch
 
-from distroml.runtime.script.inside.restore.rollback.verification.parts import MAX_PARTS, parts_of
+from distroml.runtime.script.inside.state.loaders.parts import MAX_PARTS, parts_of
 
 DATA = torch.ones(2)
 
