@@ -111,7 +111,9 @@ def _parser() -> argparse.ArgumentParser:
     launcher.add_argument("--count", type=_count, default=1, metavar="N", help="schedules from each seed on (default: 1)")  # fmt: skip
     launcher.add_argument("--jobs", type=_jobs, default=LAUNCHER_JOBS, metavar="N", help=f"schedules side by side (default: {LAUNCHER_JOBS})")  # fmt: skip
     launcher.add_argument("--torchrun", action=argparse.BooleanOptionalAction, help="play each schedule under torchrun too (default: those that we do not finish)")  # fmt: skip
-    launcher.add_argument("--endings", action="store_true", help="end whole runs with --state-dir, and start them again")  # fmt: skip
+    family = launcher.add_mutually_exclusive_group()
+    family.add_argument("--endings", action="store_true", help="end whole runs with --state-dir, and start them again")  # fmt: skip
+    family.add_argument("--resizes", action="store_true", help="shrink and grow runs with their state, and kill ranks during the move")  # fmt: skip
     launcher.add_argument("--list", action="store_true", help="only print the schedules")
     _keep(launcher)
     launcher.set_defaults(do=_launcher)
@@ -192,8 +194,11 @@ def _run(args: argparse.Namespace) -> int:
 
 def _launcher(args: argparse.Namespace) -> int:
     seeds = [first + offset for first in args.seed for offset in range(args.count)]
-    draw = launcher_schedule.draw_endings if args.endings else launcher_schedule.draw
-    name = "endings" if args.endings else "launcher"
+    name, draw = "launcher", launcher_schedule.draw
+    if args.endings:
+        name, draw = "endings", launcher_schedule.draw_endings
+    elif args.resizes:
+        name, draw = "resizes", launcher_schedule.draw_resizes
     schedules = {_folder(args.keep, f"{name}-{n}"): draw(n) for n in seeds}
     if args.list:
         print(*schedules.values(), sep="\n")

@@ -36,6 +36,7 @@ from chaos.launcher.schedule import (
     ENDINGS,
     SIGNALS,
     SNAPSHOT_EVERY,
+    Aim,
     Fault,
     Kind,
     Mode,
@@ -55,6 +56,8 @@ _WARNINGS = (
 )
 """The words with which DistroML announces that the memory does not protect a script."""
 _NOT_WRITTEN = "could not be written"
+ROUNDING = 1e-9
+"""How far weights of 64 bits may end from an unbroken run's, if the ranks have added their gradients in another order."""
 
 
 class Run(Struct, frozen=True):
@@ -167,9 +170,10 @@ def saves_kept(run: Run) -> Iterator[str]:
 def protection(run: Run) -> Iterator[str]:
     """A recovery repeats no more steps than the mode promises, unless a launcher had warned of it before the fault.
 
-    Memory does not cover a change of the world size or the loss of all hosts that train. The last save does.
+    The last save covers the loss of all hosts that train. Of a change of the world size, ``moves_keep_work`` demands more.
     """
-    if (allowed := REPEATED_STEPS.get(run.schedule.mode)) is None or run.schedule.keeps_state:
+    allowed = REPEATED_STEPS.get(run.schedule.mode)
+    if allowed is None or run.schedule.keeps_state or run.schedule.resizes:
         return
     excused = last_words(run)
     latest: dict[int, Stepped] = {}
@@ -290,10 +294,91 @@ def finishes(run: Run) -> Iterator[str]:
 
 def same_result(run: Run) -> Iterator[str]:
     """Every rank that finishes has the weight of an undisturbed run."""
+    if run.schedule.resizes:
+        return
     expected = undisturbed(run.schedule.steps)
     for end in only(Finished, run.history):
         if end.weight != expected:
             yield f"rank {end.rank} on {end.machine} finished with the weight {end.weight}, not {expected}"
+
+
+def follows_hosts(run: Run) -> Iterator[str]:
+    """A run that may resize comes to train on all hosts that it has."""
+    for end in only(Healed, run.history) if run.schedule.resizes else ():
+        worlds = [step.world for step in only(Stepped, run.history) if step.at_s <= end.at_s]
+        if worlds[-1:] != [wanted := run.schedule.worlds[end.fault + 1]]:
+            yield f"after the fault of {run.schedule.faults[end.fault]}, {wanted} ranks did not come to train"
+
+
+def moves_keep_work(run: Run) -> Iterator[str]:
+    """A growth repeats no step, and a loss or a kill at most two intervals of snapshots, so no run starts over.
+
+    One host is lost at a time, which leaves a whole snapshot. The newest may not have reached its second host.
+    """
+    if not run.schedule.resizes:
+        return
+    last: Stepped | None = None
+    strikes: list[Struck] = []
+    for record in run.history:
+        if isinstance(record, Struck):
+            strikes.append(record)
+        elif isinstance(record, Stepped) and record.rank == 0:
+            if last and (record.process != last.process or record.step <= last.step):
+                allowed = 2 * run.schedule.every if _may_cost_steps(run, strikes) else 0
+                if record.step <= last.step - allowed:
+                    yield (
+                        f"{last.world} ranks had completed step {last.step}, and {record.world} went on with step "
+                        f"{record.step} at {record.at_s:.1f} s; {allowed} may be repeated"
+                    )
+                strikes = []
+            last = record
+
+
+def _may_cost_steps(run: Run, strikes: Sequence[Struck]) -> bool:
+    """Return whether one of the strikes since a world's first step has hit ranks that had no snapshot of their last."""
+    firsts: dict[int, Struck] = {}
+    for strike in only(Struck, run.history):
+        firsts.setdefault(strike.fault, strike)
+    for strike in strikes:
+        fault, first = run.schedule.faults[strike.fault], firsts[strike.fault]
+        is_after_snapshot = fault.aim in (Aim.NEW_RANK, Aim.NEW_HOST) and first in strikes
+        if fault.kind is not Kind.HOST_JOINS or not (strike is first or is_after_snapshot):
+            return True
+    return False
+
+
+def same_samples(run: Run) -> Iterator[str]:
+    """On any number of ranks, each step has the global batch of an unbroken run, and so each epoch every sample once."""
+    if not run.schedule.resizes:
+        return
+    from chaos.launcher.scripts.regression import unbroken  # which loads torch
+
+    expected = dict(enumerate(unbroken(run.schedule.steps).samples, 1))
+    shares: dict[tuple[int, int], dict[int, tuple[int, ...]]] = {}
+    complete: set[int] = set()
+    for record in only(Stepped, run.history):
+        ranks = shares.setdefault((record.step, record.world), {})
+        ranks[record.rank] = record.samples
+        if len(ranks) == record.world:
+            complete.add(record.step)
+            found = sorted(sample for share in ranks.values() for sample in share)
+            if found != (wanted := expected.get(record.step, [])):
+                yield f"step {record.step} on {record.world} ranks had the samples {found}, not {wanted}"
+    if run.has_finished and (missing := expected.keys() - complete):
+        yield f"no world has completed step {min(missing)}"
+
+
+def same_weights(run: Run) -> Iterator[str]:
+    """A run that has resized ends with the weights of an unbroken run, apart from rounding."""
+    if not (run.schedule.resizes and run.has_finished):
+        return
+    from chaos.launcher.scripts.regression import unbroken  # which loads torch
+
+    expected = unbroken(run.schedule.steps).weights
+    for end in only(Finished, run.history):
+        errors = [abs(own - other) for own, other in zip(end.weights, expected, strict=True)]
+        if not all(error <= ROUNDING for error in errors):
+            yield f"rank {end.rank} on {end.machine} finished up to {max(errors):.1e} from an unbroken run's weights"
 
 
 def counts(run: Run) -> Iterator[str]:
@@ -305,17 +390,26 @@ def counts(run: Run) -> Iterator[str]:
         yield f"only {len(struck)} of {len(run.schedule.faults)} faults struck"
     elif run.schedule.rehearses and not is_warm(run.history):
         yield "no standby process became warm"
-    elif run.schedule.keeps_state:
+    elif run.has_finished and (missed := _missed_aims(run)):
+        yield f"the moment for a kill of {missed[0]} never came"
+    elif run.schedule.keeps_state or run.schedule.resizes:
         return
     elif not (run.has_finished or has_lost_its_majority(run) or only(Stepped, run.torchrun or ())):
         yield "we did not finish, and torchrun did not train"
+
+
+def _missed_aims(run: Run) -> list[Aim]:
+    struck = [strike.fault for strike in only(Struck, run.history)]
+    faults = enumerate(run.schedule.faults)
+    return [fault.aim for index, fault in faults if fault.aim and struck.count(index) < 2]
 
 
 CHECKERS: dict[str, Callable[[Run], Iterator[str]]] = {
     check.__name__: check
     for check in (
         *(one_rank_zero, saves_kept, protection, patience, waits_end, leftovers),
-        *(states_kept, endings, exit_codes, finishes, same_result, counts),
+        *(states_kept, endings, exit_codes, finishes, same_result),
+        *(follows_hosts, moves_keep_work, same_samples, same_weights, counts),
     )
 }
 

@@ -33,14 +33,14 @@ async def end(site: Site, fault: Fault, struck: Callable[[], None]) -> bool:
     """
     site.tell_ranks(rank.PACE, STEP_MS)
     if fault.kind in (Kind.KILL_ALL, Kind.KILL_IN_WRITE, Kind.FULL_DISK):
-        await _until(lambda: any(seen.whole for seen in only(Listed, site.history)), WRITE_S)
+        await until(lambda: any(seen.whole for seen in only(Listed, site.history)), WRITE_S)
     if fault.kind is Kind.KILL_IN_WRITE:
         await _until_written_to(site)
     elif fault.kind is Kind.FULL_DISK:
         _fill_disk(site, leaves_some=not fault.utterly)
     struck()
     await _strike(site, fault)
-    has_ended = await _until(lambda: not site.launchers, EXIT_S)
+    has_ended = await until(lambda: not site.launchers, EXIT_S)
     site.state_disk.empty()
     for name in (rank.BUG, rank.HANG, rank.DEADLINE):
         for path in site.control.glob(f"{name}*"):
@@ -98,10 +98,11 @@ async def _until_written_to(site: Site) -> None:
     """Wait until a further state has got a folder for its packs, which takes it a few milliseconds to fill."""
     packs = site.state_folder / "packs"
     before = set(packs.glob("*"))
-    await _until(lambda: bool(set(packs.glob("*")) - before), WRITE_S, QUICK_POLL_S)
+    await until(lambda: bool(set(packs.glob("*")) - before), WRITE_S, QUICK_POLL_S)
 
 
-async def _until(condition: Callable[[], bool], timeout_s: float, poll_s: float = POLL_S) -> bool:
+async def until(condition: Callable[[], bool], timeout_s: float, poll_s: float = POLL_S) -> bool:
+    """Wait until a condition holds or the time is up, and return whether it holds."""
     deadline_s = time.monotonic() + timeout_s
     while not condition() and time.monotonic() < deadline_s:  # noqa: ASYNC110
         await asyncio.sleep(poll_s)

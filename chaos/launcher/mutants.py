@@ -9,7 +9,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from chaos.launcher import runs
-from chaos.launcher.schedule import Fault, Kind, Mode, Schedule, Successor
+from chaos.launcher.schedule import Fault, Kind, Mode, Resizes, Schedule, Successor
 from chaos.mutants import Verdict
 from chaos.under_test.edits import Edit, returning
 
@@ -41,6 +41,8 @@ _OUTAGE = Fault(kind=Kind.OUTAGE, step=15, slots=(0,), lasts_s=25)
 _PAIR = Schedule(hosts=2, fewest=2, most=2, faults=(replace(_OUTAGE, slots=(1,)),))
 _SIGTERM = Fault(kind=Kind.SIGTERM, step=14, slots=(0,), successor=Successor.SAME_HOST)
 _ENDED = Schedule(mode=Mode.STEPS, hosts=1, fewest=1, most=1, max_restarts=0, loads_own_save=False, faults=(_SIGTERM,))  # fmt: skip
+_SHRINKS = Schedule(mode=Mode.EPOCHS, resizes=Resizes.DDP, hosts=2, fewest=1, most=2, has_standby=False, faults=(Fault(kind=Kind.HOST_KILL, step=15, slots=(1,)),))  # fmt: skip
+_JOIN = Fault(kind=Kind.HOST_JOINS, step=15, slots=(1,), successor=Successor.NEW_NAME)
 
 MUTANTS = (
     Mutant(
@@ -141,5 +143,30 @@ MUTANTS = (
         ),
         caught_by="states_kept",
         schedule=replace(_ENDED, faults=(replace(_SIGTERM, kind=Kind.FULL_DISK),)),
+    ),
+    Mutant(
+        name="shrink-starts-over",
+        breaks="the ranks are not told that their number may change",
+        edit=Edit("distroml.launcher.ranks.commands", 'common[RESIZES] = "1"', "pass"),
+        caught_by="moves_keep_work",
+        schedule=_SHRINKS,
+    ),
+    Mutant(
+        name="growth-takes-no-snapshot",
+        breaks="a growth ends the ranks without asking them for a snapshot",
+        edit=Edit(
+            "distroml.runtime.coordinator.lifecycle.planned.migration",
+            "room.ask(turn, run, joining, reason)",
+            "_end_to_grow(turn, run)",
+        ),
+        caught_by="moves_keep_work",
+        schedule=replace(_SHRINKS, hosts=1, every=100, faults=(_JOIN,)),
+    ),
+    Mutant(
+        name="batch-not-kept",
+        breaks="--keep-batch-of does not reach the ranks",
+        edit=Edit("distroml.launcher.ranks.commands", '"keep_batch_of" in line.given', "False"),
+        caught_by="same_samples",
+        schedule=replace(_SHRINKS, has_fixed_batch=True),
     ),
 )

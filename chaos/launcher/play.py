@@ -18,7 +18,7 @@ from functools import partial
 from pathlib import Path
 
 from chaos import leftovers
-from chaos.launcher import endings, folders
+from chaos.launcher import endings, folders, moves
 from chaos.launcher.hosts import Machine
 from chaos.launcher.records import (
     GaveUp,
@@ -106,6 +106,9 @@ class Play:
     async def _inflict_all(self) -> None:
         site = self._site
         ends = [*(fault.step for fault in self._schedule.faults[1:]), self._schedule.steps]
+        if self._schedule.resizes:  # the run may have begun without a slow host
+            self._hold(self._schedule.faults[0].step, SLOW_STEP_MS)
+            await moves.settle(site, self._schedule.worlds[0])
         for index, (fault, end) in enumerate(zip(self._schedule.faults, ends, strict=True)):
             if fault.step:
                 await self._until_joined(fault.step)
@@ -131,6 +134,9 @@ class Play:
     async def _inflict(self, index: int, fault: Fault, end: int) -> None:
         site = self._site
         site.tell_ranks(rank.GATE, end)
+        if self._schedule.resizes:
+            await moves.move(site, index, lambda machine: self._struck(index, [machine]))
+            return
         machines = [site.machines[slot] for slot in fault.slots]
         if fault.kind is Kind.LATE_DNS:
             self._struck(index, [site.machines[0].name])

@@ -37,6 +37,9 @@ class Started(OfRank, frozen=True, kw_only=True):
 class Stepped(OfRank, frozen=True, kw_only=True):
     """A rank has completed a step."""
 
+    samples: tuple[int, ...] = ()
+    """The rank's samples in that step, if the script has a loader of them."""
+
 
 class Saved(OfRank, frozen=True, kw_only=True):
     """Rank 0 has overwritten the save."""
@@ -46,6 +49,8 @@ class Finished(OfRank, frozen=True, kw_only=True):
     """A rank has reached the end of the script."""
 
     weight: int
+    weights: tuple[float, ...] = ()
+    """The whole model of a script with real samples."""
 
 
 class Launched(Event, frozen=True, kw_only=True):

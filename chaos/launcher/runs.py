@@ -31,7 +31,7 @@ class Verdict(Struct, Judged, frozen=True):
     def __str__(self) -> str:
         run = self.run
         faults = ", ".join(fault.kind for fault in run.schedule.faults)
-        text = f"{self.word}, {run.schedule.mode}, {run.schedule.hosts} host{'s' * (run.schedule.hosts > 1)}, {faults}: "
+        text = f"{self.word}, {run.schedule.resizes or run.schedule.mode}, {run.schedule.hosts} host{'s' * (run.schedule.hosts > 1)}, {faults}: "
         text += "finished" if run.has_finished else "did not finish"
         if run.torchrun is not None:
             text += f", torchrun {'finished' if finishers(run.torchrun) else 'did not finish'}"
@@ -60,7 +60,7 @@ async def run(
 
     Args:
         torchrun: whether to play it under torchrun too. By default, that happens if we do not finish. It never happens
-            with ``--state-dir``, which torchrun does not have.
+            with ``--state-dir``, which torchrun does not have, or if the run is to resize with its state.
         edits: a mutant's changes to the product.
 
     Raises:
@@ -77,7 +77,7 @@ async def run(
     finally:
         shutil.rmtree(folder / folders.PRODUCT, ignore_errors=True)
     is_wanted = torchrun or (torchrun is None and not judge(folder).run.has_finished)
-    if is_wanted and not schedule.keeps_state:
+    if is_wanted and not (schedule.keeps_state or schedule.resizes):
         await _play(folder, TORCHRUN)
     return judge(folder)
 
@@ -115,8 +115,9 @@ def summary(verdicts: Sequence[Verdict | None]) -> str:
     runs = [verdict.run for verdict in verdicts if verdict]
     tallies: dict[str, Sequence[str]] = {
         "schedules": [verdict.word.lower() if verdict else "not run" for verdict in verdicts],
-        "modes": [run.schedule.mode for run in runs],
+        "modes": [run.schedule.resizes or run.schedule.mode for run in runs],
         "faults": [run.schedule.faults[s.fault].kind for run in runs for s in only(Struck, run.history)],
+        "aimed kills": [fault.aim for run in runs for fault in run.schedule.faults if fault.aim],
         "processes": ["started" if isinstance(first, Started) else "warm" for run in runs if run.schedule.rehearses for first in starts(run.history)],
         "finished": [OURS for run in runs if run.has_finished]
         + [TORCHRUN for run in runs if finishers(run.torchrun or ())],

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence, Set
 from enum import StrEnum
 from typing import TypeVar
 
 from msgspec import Struct
 from msgspec.structs import replace
+
+from chaos.launcher.scripts.model import SAMPLES
 
 OURS, TORCHRUN = "distroml-run", "torchrun"
 ENDPOINT, PORT = "node-0", 25000
@@ -69,6 +71,10 @@ class Kind(StrEnum):
     """The state directory's disk fills up, and then the launchers get SIGTERM."""
     HOST_MISSING = "host-missing"
     """A host is lost, and at once the other launchers get SIGTERM."""
+    HOST_LEAVES = "host-leaves"
+    """One launcher gets SIGTERM, and the others go on."""
+    HOST_JOINS = "host-joins"
+    """A host is added to a run that is short of hosts."""
 
 
 LOSSES = (Kind.LAUNCHER_KILL, Kind.HOST_KILL, Kind.POWER_LOSS)
@@ -79,6 +85,26 @@ DISASTERS = (Kind.KILL_ALL, Kind.KILL_IN_WRITE, Kind.FULL_DISK)
 """The endings that allow no write."""
 ENDINGS = (*SIGNALS, Kind.DEADLINE, *BREAKDOWNS, *DISASTERS)
 """The faults that end a whole run with ``--state-dir``."""
+MOVES = (Kind.HOST_LEAVES, Kind.HOST_JOINS)
+"""The faults that only a schedule of resizes has."""
+
+
+class Resizes(StrEnum):
+    """The model of a run whose faults change its number of ranks."""
+
+    NONE = ""
+    DDP = "ddp"
+    FSDP2 = "fsdp2"
+
+
+class Aim(StrEnum):
+    """The part of a shrink or a growth at which a further kill is aimed."""
+
+    NONE = ""
+    REQUEST = "a rank once it is asked to make room"
+    LAST_STEP = "a rank after its last step at the old size"
+    NEW_RANK = "a rank on its way to its first step"
+    NEW_HOST = "the new host on its way to its first step"
 
 
 class Successor(StrEnum):
@@ -113,6 +139,9 @@ class Fault(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Whether the first rank that starts after a kill is killed too."""
     utterly: bool = False
     """Whether a missing host has vanished without a packet, or a full disk has no byte left."""
+    aim: Aim = Aim.NONE
+    delay_ms: int = 0
+    """The time from the moment of ``aim`` to the kill."""
 
     def successors(self, index: int) -> list[str]:
         """Return the names of the machines that replace the targets, given the fault's index in its schedule."""
@@ -133,6 +162,10 @@ class Fault(Struct, frozen=True, kw_only=True, omit_defaults=True):
             }
             return f"{text} of rank {self.rank}" + "".join(filter(details.get, details))
         text += f" of host {' and '.join(map(str, self.slots))}"
+        if self.aim:
+            return f"{text}, and a kill of {self.aim}, {self.delay_ms} ms late"
+        if self.kind in MOVES:
+            return text
         if self.kind not in LOSSES:
             return f"{text} for {self.lasts_s} s"
         if self.successor is Successor.NONE:
@@ -159,7 +192,24 @@ class Schedule(Struct, frozen=True, kw_only=True):
     """Whether a script with ``--state-dir`` also has checkpoint code."""
     rehearses: bool = False
     """Whether standby processes rehearse at once, and the first fault waits until they are warm."""
+    resizes: Resizes = Resizes.NONE
+    every: int = 1
+    """The steps between the memory snapshots of a run that resizes."""
+    has_fixed_batch: bool = False
+    """Whether its script leaves it to ``--keep-batch-of`` to keep the global batch."""
+    writes_states: bool = False
+    """Whether it has ``--state-dir``, which it should never need."""
+    has_standby: bool = True
     faults: tuple[Fault, ...]
+
+    @property
+    def worlds(self) -> list[int]:
+        """The number of ranks of a run that resizes, at first and after each fault."""
+        hosts = [self.hosts]
+        for fault in self.faults:
+            joins = fault.kind is Kind.HOST_JOINS
+            hosts.append(hosts[-1] + (fault.aim is not Aim.NEW_HOST if joins else -1))
+        return [count * self.ranks_per_host for count in hosts]
 
     @property
     def keeps_state(self) -> bool:
@@ -196,6 +246,8 @@ class Schedule(Struct, frozen=True, kw_only=True):
             line += f" --rdzv-conf join_timeout={self.join_timeout_s},last_call_timeout=5"
         if self.max_restarts is not None:
             line += f" --max-restarts {self.max_restarts}"
+        if self.resizes:
+            return (line + self._words_of_resizes()).split()
         resumes = self.mode is not Mode.NEVER_RESUMES and self.loads_own_save
         in_place = self.mode is Mode.IN_PLACE
         if launcher == OURS:
@@ -212,6 +264,16 @@ class Schedule(Struct, frozen=True, kw_only=True):
         line += " --epochs" * (self.mode is Mode.EPOCHS)
         line += " --resume" * (resumes and launcher == TORCHRUN)
         return line.split()
+
+    def _words_of_resizes(self) -> str:
+        ranks = self.most * self.ranks_per_host
+        line = f" --keep-batch-of {ranks}" * self.has_fixed_batch
+        line += f" --state-dir {STATE_DIR} --state-every {STATE_EVERY_S}s" * self.writes_states
+        line += " --no-standby" * (not self.has_standby)
+        line += f" -m chaos.launcher.scripts.with_samples --steps {self.steps}"
+        line += f" --timeout {self.collective_timeout_s} --every {self.every}"
+        line += " --sharded" * (self.resizes is Resizes.FSDP2)
+        return line + f" --batch {SAMPLES // ranks}" * self.has_fixed_batch
 
     def __str__(self) -> str:
         home = "a shared home" if self.shared_home else "no shared home"
@@ -267,6 +329,59 @@ def draw_endings(seed: int) -> Schedule:
         loads_own_save=rng.random() < 0.3,
         faults=tuple(faults),
     )
+
+
+def draw_resizes(seed: int) -> Schedule:
+    """Return a seed's schedule in which a run shrinks and grows two or three times, with no save of its own."""
+    rng = random.Random(f"resizes {seed}")
+    most, static = rng.choice((2, 3)), rng.random() < 0.3
+    hosts = most - (not static and rng.random() < 0.25)
+    present, faults = set(range(hosts)), list[Fault]()
+    for number in range(rng.randint(2, 3)):
+        step = number * STEPS_PER_FAULT + rng.randrange(12, 24)
+        fault = _draw_move(rng, Fault(kind=Kind.HOST_JOINS, step=step), present, most, faults)
+        faults.append(fault)
+        present ^= set() if fault.aim is Aim.NEW_HOST else set(fault.slots)
+    return Schedule(
+        seed=seed,
+        mode=Mode.EPOCHS,
+        resizes=rng.choice((Resizes.DDP, Resizes.FSDP2)),
+        static=static,
+        hosts=hosts,
+        fewest=1,
+        most=most,
+        ranks_per_host=2 if most == 2 and rng.random() < 0.4 else 1,
+        shared_home=rng.random() < 0.4,
+        loads_own_save=False,
+        every=rng.choice((1, 3, 4)),
+        has_fixed_batch=rng.random() < 0.3,
+        writes_states=rng.random() < 0.3,
+        has_standby=rng.random() < 0.7,
+        faults=tuple(faults),
+    )
+
+
+def _draw_move(
+    rng: random.Random, join: Fault, present: Set[int], most: int, before: Sequence[Fault]
+) -> Fault:
+    """Draw the loss of one of the ``present`` slots, or complete ``join``."""
+    absent = sorted(set(range(most)) - present)
+    if absent and (len(present) == 1 or rng.random() < 0.6):
+        aims = {Aim.NONE: 4, Aim.REQUEST: 1, Aim.LAST_STEP: 2, Aim.NEW_RANK: 2, Aim.NEW_HOST: 2}
+        # The first slot has the endpoint, without which no other host could find the run.
+        successor = rng.choice((Successor.SAME_NAME, Successor.NEW_NAME))
+        fault = replace(join, slots=(absent[0],), successor=successor, aim=_weighted(rng, aims))
+    else:
+        slot = rng.choice(sorted(present))
+        kinds = {Kind.HOST_KILL: 4, Kind.LAUNCHER_KILL: 2, Kind.HOST_LEAVES: 2}
+        # Of two hosts, the one with the vote must not vanish without a packet. That is the first while it lasts.
+        if slot and not any(0 in fault.slots for fault in before):
+            kinds[Kind.POWER_LOSS] = 3
+        aim = rng.choice((Aim.NONE, Aim.NEW_RANK))
+        fault = replace(join, kind=_weighted(rng, kinds), slots=(slot,), aim=aim)
+    is_delayed = fault.aim in (Aim.NEW_RANK, Aim.NEW_HOST)
+    delay_ms = rng.choice((0, 50, 150, 400, 1000)) if is_delayed else 0
+    return replace(fault, rank=rng.randrange(12), delay_ms=delay_ms)
 
 
 def _draw_line(rng: random.Random, seed: int) -> Schedule:

@@ -168,7 +168,7 @@ class Site:
                 if record.step < self._newest_save:
                     self.search()
                 self._newest_save = max(self._newest_save, record.step)
-        if self.schedule.keeps_state:
+        if self.schedule.keeps_state or self.schedule.writes_states:
             self.list_states()
 
     def list_states(self) -> None:

@@ -14,7 +14,7 @@ def list_states(folder: Path) -> tuple[list[Path], list[Path]]:
     """Return the folders of the whole states and of the unfinished ones, each with the newest last."""
     whole, unfinished = [], []
     for path in sorted(folder.glob("*/*-step-*")):
-        with contextlib.suppress(FileNotFoundError):
+        with contextlib.suppress(FileNotFoundError, NotADirectoryError):  # or a mere marker
             names = os.listdir(path)
             counts = [int(match[1]) for match in map(_RANK_FILE.fullmatch, names) if match]
             if counts and len(counts) == counts[0]:

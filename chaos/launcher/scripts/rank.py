@@ -41,10 +41,12 @@ def options() -> argparse.Namespace:
     parser.add_argument(
         "--ballast", type=int, default=0, help="MiB of state that each step changes"
     )
+    parser.add_argument("--sharded", action="store_true")
+    parser.add_argument("--batch", type=int, help="of each rank, however many there are")
     return parser.parse_args()
 
 
-def witness(what: str, step: int, **more: int) -> None:
+def witness(what: str, step: int, **more: object) -> None:
     """Append one record of ``chaos.launcher.records`` to the testimony of all ranks."""
     record = {
         "type": what,
