@@ -376,7 +376,9 @@ class Member(Cluster):
             return
         is_spare = self._name not in self._working()
         if is_spare and not self._is_spare:
-            say("this host is a spare: it gets ranks when another is lost")
+            may_grow = len(self._working()) < self._options.most
+            when = "the run grows, or " * may_grow
+            say(f"this host is a spare: it gets ranks when {when}another is lost")
         alive = self._alive()
         same_slots = len({node["slots"] for node in self._nodes if node["name"] in alive}) == 1
         has_reserve = same_slots and len(alive) > self._options.fewest

@@ -407,6 +407,9 @@ def _host_loss(
     if not (scripts[0].is_launched and spec.max_restarts) or len(hosts) + len(spares) < 2:
         return None
     before, lost = hosts.total(), max(hosts.values())
+    is_welcome = any(before + count <= spec.resources.workers for count in spares.values())
+    if is_welcome and all(script.can_resize for script in scripts):
+        return None  # it is about to grow
     fitting = [
         count for count in spares.values() if count <= spec.resources.workers - before + lost
     ]

@@ -23,8 +23,8 @@ FLAT = Resizing(obstacle=Obstacle("its shards are flat", "use FSDP2"))
 SAVE = StoredSave(1000, 40)
 
 
-def loss(where="aabb", script=LOOP, *, fewest=1, spares="", last=None, **fields):
-    resources = Resources(workers=len(where), min_workers=fewest)
+def loss(where="aabb", script=LOOP, *, fewest=1, spares="", last=None, missing=0, **fields):
+    resources = Resources(workers=len(where) + missing, min_workers=fewest)
     scene = Scene(*"abcd", slots=4).running(
         *where, script="train.py", resources=resources, **fields
     )
@@ -59,6 +59,11 @@ def test_nothing_is_said_of_one_host_of_a_cluster_or_of_a_run_without_restarts()
     assert loss("aa") is None
     assert loss(script=replace(LOOP, is_launched=False)) is None
     assert loss(max_restarts=0) is None
+
+
+def test_nothing_is_said_of_a_run_that_is_about_to_grow():
+    assert loss(spares="cc", missing=2) is None
+    assert loss(spares="cc", missing=2, script=replace(LOOP, resizing=FLAT)).sequel == "spare"
 
 
 @pytest.mark.parametrize(

@@ -389,6 +389,7 @@ def _form(turn: Turn, job: Job, placement: Placement, done: int | None) -> Decis
         processes = _survivors_and_spares(job, turn.facts, turn.survey)
         stays = any(holds_state(fact) for _, fact in processes)
         stays &= not (job.last_attempt and job.last_attempt.given_up)
+        stays &= job.generation is None or len(job.generation.members) == len(placement.members)
         placement = spares.as_rehearsed(placement, _prepared(job, processes))
         placement, done = placement if stays else renumber_by_node(placement), None
         placement = spares.with_unused(job, placement)
