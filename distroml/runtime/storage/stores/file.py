@@ -7,7 +7,7 @@ import hashlib
 import os
 import secrets
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from distroml.common.files import sync_directory
@@ -106,8 +106,10 @@ class FileStore:
                 for name in folders:
                     # A script's files may include links to directories, which are listed here.
                     inner = Path(folder, name)
-                    inner.unlink() if inner.is_symlink() else inner.rmdir()
-            target.rmdir()
+                    with suppress(FileNotFoundError):  # several hosts may delete it at once
+                        inner.unlink() if inner.is_symlink() else inner.rmdir()
+            with suppress(FileNotFoundError):
+                target.rmdir()
 
     def put_latest(self, path: str, data: bytes) -> None:
         target = self._place(path)

@@ -137,3 +137,16 @@ def test_health(store: FileStore, tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(StoreError):
         FileStore(tmp_path / "file" / "below").health()
+
+
+def test_a_folder_that_another_host_deletes_meanwhile_is_deleted(tmp_path, monkeypatch) -> None:
+    (tmp_path / "state" / "inner").mkdir(parents=True)
+    rmdir = Path.rmdir
+
+    def second(folder: Path) -> None:
+        rmdir(folder)
+        rmdir(folder)
+
+    monkeypatch.setattr(Path, "rmdir", second)
+    FileStore(tmp_path).delete("state")
+    assert not (tmp_path / "state").exists()
