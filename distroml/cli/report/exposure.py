@@ -29,7 +29,10 @@ class _Topic:
         if (kind := kind_of(text)) != self._kind:
             self._kind, self._since_s = kind, now_s
         is_spent = self._times[kind] >= MAX_TIMES or self._times.total() >= MAX_TIMES * MAX_KINDS
-        return kind not in ("", self._told) and now_s - self._since_s >= SETTLED_S and not is_spent
+        return kind not in ("", self._told) and not (self.is_settling(now_s) or is_spent)
+
+    def is_settling(self, now_s: float) -> bool:
+        return now_s - self._since_s < SETTLED_S
 
     def note_told(self) -> None:
         self._told = self._kind
@@ -66,7 +69,7 @@ class Exposure:
         if is_due:
             self._failure.note_told()
             messages.append(self._lines(protection, is_in_place=bool(job["spec"].get("in_place"))))
-        if loss and is_loss_due:
+        if loss and is_loss_due and not self._failure.is_settling(now_s):  # it builds on that
             self._host_loss.note_told()
             messages.append(wrapped(loss["reason"], self._columns) + self._advice(loss.get("advice", "")))  # fmt: skip
         return messages

@@ -432,7 +432,9 @@ def _host_loss(
     resizings = [script.resizing or Resizing(obstacle=_NOT_KNOWN_TO_FIT) for script in scripts]
     if obstacle := one_of(resizing.obstacle for resizing in resizings):
         return _without_state(spec, scripts, lead, change, obstacle)
-    batch, advice = _batch_after(resizings[0], before, after)
+    batch, advice = _batch_after(
+        max(resizings, key=lambda known: known.global_batch), before, after
+    )
     text = f"{lead}, the run would {change} and go on from its snapshot{batch}"
     return HostLoss(Sequel.RESIZES, text, advice)
 

@@ -13,6 +13,7 @@ _PRIVATE: Final = re.compile(r"(?:(\d{4})-)?(.+)-[0-9a-f]{6}")
 _GENERATION: Final = re.compile(r"\bgeneration \d+: ")
 _WORKER: Final = re.compile(r"\bworker (\d+) on node")
 _NODE: Final = re.compile(rf"\bnode '?({ONLY_NODE}|[\w-]+-[0-9a-f]{{6}})\b'?")
+_LISTED: Final = re.compile(r"(?<= )[\w-]+-[0-9a-f]{6}\b")
 
 
 def private_name(host: str, node_rank: int | None, suffix: bytes) -> str:
@@ -29,6 +30,11 @@ def host_of(node: str, own_host: str) -> str:
     if (match := _PRIVATE.fullmatch(node)) is None:
         return node
     return f"{match[2]} (node rank {int(match[1])})" if match[1] else match[2]
+
+
+def with_hosts(text: str, own_host: str) -> str:
+    """Put hosts in the place of the private nodes that a text lists by their bare names."""
+    return _LISTED.sub(lambda match: host_of(match[0], own_host), text)
 
 
 def in_users_words(reason: str, own_host: str) -> str:

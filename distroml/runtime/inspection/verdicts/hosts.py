@@ -8,7 +8,7 @@ from distroml.common.text.quantities import numbered
 from distroml.model import FailureKind, Incident
 from distroml.model.jobs.evidence.causes import CAUSES, CauseCode
 from distroml.model.jobs.evidence.sentences import HOST_LEAVES
-from distroml.model.nodes.names import in_users_words
+from distroml.model.nodes.names import in_users_words, with_hosts
 from distroml.runtime.inspection.verdicts.verdict import Setting, Verdict, VerdictKind
 
 
@@ -16,7 +16,9 @@ def explain(incident: Incident, setting: Setting) -> Verdict | None:
     """Return the verdict on an incident of a whole host, or None for any other."""
     cause, error = incident.cause, incident.cause.error or ""
     if cause.code is CauseCode.GROWS:
-        return replace(restated(incident, setting), kind=VerdictKind.PLANNED, ranks=(), hosts=())
+        verdict = restated(incident, setting)
+        summary = with_hosts(verdict.summary, setting.launcher_host)
+        return replace(verdict, kind=VerdictKind.PLANNED, summary=summary, ranks=(), hosts=())
     if cause.code is CauseCode.SETUP_REPEATED:
         return setting.verdict(VerdictKind.PLANNED, [], error)
     if cause.node is None:

@@ -8,7 +8,13 @@ from msgspec.structs import replace
 
 from distroml.common.text.losses import NO_SNAPSHOTS
 from distroml.model.layout.protection import rereading
-from distroml.model.layout.script_facts import Recovery, Resumption, ScriptFact, StoredSave
+from distroml.model.layout.script_facts import (
+    Recovery,
+    Resizing,
+    Resumption,
+    ScriptFact,
+    StoredSave,
+)
 from distroml.model.layout.script_plan import Front, Observed, Plan, plan_of
 from distroml.runtime.script.inside.injected.line import STATE_SOCKET
 from distroml.runtime.script.inside.options import options_in
@@ -40,6 +46,8 @@ class RecoveryEvidence:
         self._looked_at: object = None
         self._began_s = 0.0
         self._has_warned_of_rereading = False
+        self._global_batch: tuple[str | None, int] = None, 0
+        """The last global batch that was known, behind the ``WORLD_SIZE`` that had it."""
 
     def begin(self, progress: ScriptProgress, *, is_restart: bool, has_survivors: bool) -> None:
         """Start a generation whose working directory is ready."""
@@ -63,9 +71,18 @@ class RecoveryEvidence:
             has_loop=program.has_loop,
             other_save=other,
             plan=_plan(program, fact),
-            resizing=program.resizing,
+            resizing=self._resizing(program),
             is_elastic=program.elastic_loop is not None,
         )
+
+    def _resizing(self, program: Program) -> Resizing | None:
+        """Return the script's report on other numbers of ranks. Its global batch outlasts a restart at the same size."""
+        if (resizing := program.resizing) is None:
+            return None
+        size = program.launch.environment.get("WORLD_SIZE")
+        if resizing.global_batch or size != self._global_batch[0]:
+            self._global_batch = size, resizing.global_batch
+        return replace(resizing, global_batch=self._global_batch[1])
 
     def _assess(
         self, program: Program, progress: ScriptProgress, survival: Survival, *, has_ended: bool
