@@ -59,6 +59,12 @@ def test_no_ending_loses_the_work(chaos):
     assert chaos("launcher --endings --seed 5") == 0
 
 
+@pytest.mark.skipif(bool(network.missing_for_namespaces()), reason="needs network namespaces")
+def test_no_change_of_size_loses_the_work(chaos):
+    """Seed 3 grows an FSDP2 run with a kill at its last step, loses the first host, and takes that back."""
+    assert chaos("launcher --resizes --seed 3") == 0
+
+
 @pytest.mark.frameworks
 def test_no_file_comes_to_harm(chaos):
     assert chaos(f"files --seed {FILES_SEEDS}") == 0

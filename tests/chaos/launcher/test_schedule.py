@@ -8,14 +8,18 @@ import pytest
 from chaos.launcher.schedule import (
     ENDINGS,
     LOSSES,
+    MOVES,
     OURS,
     TORCHRUN,
+    Aim,
     Kind,
     Mode,
+    Resizes,
     Schedule,
     Successor,
     draw,
     draw_endings,
+    draw_resizes,
 )
 from distroml.launcher import options
 
@@ -36,7 +40,7 @@ def test_every_line_and_fault_is_drawn() -> None:
         (s.static, s.fewest < s.most, s.hosts > s.most, not s.max_restarts) for s in SCHEDULES
     }
     assert len(shapes) == 2**4
-    assert {fault.kind for fault in FAULTS} == set(Kind) - set(ENDINGS)
+    assert {fault.kind for fault in FAULTS} == set(Kind) - {*ENDINGS, *MOVES}
     assert {fault.successor for fault in FAULTS if fault.kind in LOSSES} == set(Successor)
     reports = {(fault.kind, fault.lasts_s > 0) for fault in FAULTS}
     assert reports >= {(k, late) for k in (Kind.RANK_KILL, Kind.DEVICE_ERROR) for late in (0, 1)}
@@ -51,6 +55,20 @@ def test_every_ending_is_drawn_on_the_same_hosts_and_on_others() -> None:
     assert drawn == {(kind, place) for kind in ENDINGS for place in places}
     assert msgspec.json.decode(msgspec.json.encode(schedules), type=list[Schedule]) == schedules
     assert "state_dir" in options.parse(schedules[0].command(OURS, 0)[1:], {}).extra
+
+
+def test_every_move_is_drawn_for_both_models_and_leaves_a_host_with_the_state() -> None:
+    schedules = [draw_resizes(seed) for seed in range(200)]
+    moves = {
+        (kind, aim) for kind in (*LOSSES, Kind.HOST_LEAVES) for aim in (Aim.NONE, Aim.NEW_RANK)
+    }
+    moves |= {(Kind.HOST_JOINS, aim) for aim in Aim}
+    for model in (Resizes.DDP, Resizes.FSDP2):
+        assert {(f.kind, f.aim) for s in schedules if s.resizes is model for f in s.faults} == moves
+    assert msgspec.json.decode(msgspec.json.encode(schedules), type=list[Schedule]) == schedules
+    for schedule in schedules:
+        assert 1 <= min(schedule.worlds) <= max(schedule.worlds) <= schedule.most * schedule.ranks_per_host  # fmt: skip
+        assert options.may_resize(options.parse(schedule.command(OURS, 0)[1:], {}))
 
 
 def test_what_takes_long_is_rare() -> None:
