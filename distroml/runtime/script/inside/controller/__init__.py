@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator
+from operator import itemgetter
 from typing import Any, NoReturn, Protocol, TypeVar
 
 from msgspec.structs import replace
@@ -20,6 +21,7 @@ from distroml.runtime.script.inside.controller import resuming
 from distroml.runtime.script.inside.controller.replay import ReplayWithSnapshots
 from distroml.runtime.script.inside.controller.resuming import OwnSave
 from distroml.runtime.script.inside.controller.rollback import Rollback
+from distroml.runtime.script.inside.groups.recorded import replay_if_rehearsing
 from distroml.runtime.script.inside.options import options_in
 from distroml.runtime.script.inside.restore.replay.loop import ResumePoint
 from distroml.runtime.script.inside.restore.replay.session import session
@@ -151,6 +153,16 @@ def observe_sharding(name: str, *, can_go_back: bool = False) -> None:
         recovery.expect_loop()
 
 
+def observe_resizes(obstacle: Obstacle | None = None) -> None:
+    """Announce that the front would keep the global batch on another number of ranks, or why it cannot go on there.
+
+    An ``obstacle`` must come before the first call that needs all ranks.
+    """
+    resuming.keeps_batch, resuming.why_not_resized = True, resuming.why_not_resized or obstacle
+    if isinstance(recovery, Rollback | ReplayWithSnapshots) and recovery.training is not None:
+        resuming.declare_resizes(recovery.training)
+
+
 def run_loop(
     first: Callable[[], T], again: Callable[[ResumePoint], T], obstacle: Obstacle | None = None
 ) -> T:
@@ -233,6 +245,34 @@ def is_resuming() -> bool:
     if isinstance(recovery, Rollback) and recovery.is_rehearsing:
         return True
     return is_rehearsing() or recovery.resume_point() is not None
+
+
+def expected_position() -> Any:
+    """Return the position of the ``resume_point``, or None. A rehearsal gets an earlier one of the same ranks."""
+    recording = session.recording or replay_if_rehearsing()
+    if recording is not None:
+        return getattr(recording, "position", None)
+    point = recovery.resume_point()
+    return None if point is None else point.position
+
+
+def move_goal(position: Any) -> ResumePoint:
+    """Say where the selected snapshot lies in this start's data, and return the ``resume_point`` from now on.
+
+    That of a process which joins survivors stays as it is.
+    """
+    if isinstance(recovery, Rollback | ReplayWithSnapshots):
+        recovery.move_goal(position)
+    point = recovery.resume_point()
+    assert point is not None
+    return point
+
+
+def as_on_first_rank(value: T) -> T:
+    """Return rank 0's ``value``. All ranks call this on their way to a snapshot, and no later process needs to."""
+    assert isinstance(recovery, Rollback | ReplayWithSnapshots)
+    assert recovery.training is not None
+    return recovery.training.agree(value, itemgetter(0))
 
 
 def is_rehearsing() -> bool:

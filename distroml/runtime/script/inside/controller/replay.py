@@ -18,7 +18,9 @@ from distroml.runtime.script.inside.restore.replay.session import session
 from distroml.runtime.script.inside.restore.rollback.blobs import buckets
 from distroml.runtime.script.inside.restore.rollback.blobs.tensors import State
 from distroml.runtime.script.inside.restore.rollback.kept.starts.review import end_setup
+from distroml.runtime.script.inside.restore.rollback.training import Training
 from distroml.runtime.script.inside.state.inventory import Inventory
+from distroml.runtime.script.inside.state.resizes import samples
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 
 T = TypeVar("T")
@@ -46,6 +48,10 @@ class ReplayWithSnapshots:
         self._decisions: list[bytes] = []
         self._decided = self._saves = 0
         self._has_met = self._is_steered = self._is_last_step = False
+
+    @property
+    def training(self) -> Training | None:
+        return self._training
 
     @property
     def is_active(self) -> bool:
@@ -76,6 +82,11 @@ class ReplayWithSnapshots:
     def resume_point(self) -> ResumePoint | None:
         self._meet()
         return self._goal or session.resume_point()
+
+    def move_goal(self, position: Any) -> None:
+        """Implement ``controller.move_goal``."""
+        if self._goal is not None:
+            self._goal = self._goal._replace(position=position)
 
     def steer(self) -> ResumePoint | None:
         session.steer()
@@ -160,6 +171,8 @@ class ReplayWithSnapshots:
         group, first_free_boundary = loop.member.last_recovery
         if is_new := loop.boundary + 1 == first_free_boundary and loop.member.all_keep_state:
             self._connect_again(group, step)
+        if (is_new or self._training is None) and step > loop.step:
+            samples.end_step()  # no training has counted this step
         if self._training is not None and self._state is not None:
             is_due = is_new or self._is_last_step or session.saves > self._saves
             self._training.after(step, self._place(position), is_due=is_due)
@@ -173,6 +186,7 @@ class ReplayWithSnapshots:
             self._stop(NoSnapshot.NO_STATE())
         elif training is not None:
             training.protect(self._state)
+            resuming.declare_resizes(training)
             with training.unless_late():
                 training.take_over()
                 training.resume(step)

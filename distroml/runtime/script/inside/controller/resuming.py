@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from distroml.model.layout.obstacles import NotResumed
-from distroml.runtime.script.inside.options import options_in
+from distroml.model.layout.obstacles import NotResumed, Obstacle
 from distroml.runtime.script.inside.restore.rollback.blobs.tensors import State
 from distroml.runtime.script.inside.restore.rollback.training import Training
 from distroml.runtime.script.inside.state.edits import schedules
@@ -20,6 +18,9 @@ OwnSave = Callable[[], int]
 """Returns the step of the checkpoint that the script has asked to resume from, or 0."""
 may_be_marked = False
 """Whether the framework's loop is the script's own, which may turn out to be marked."""
+keeps_batch = False
+"""Whether its front would keep the global batch on another number of ranks."""
+why_not_resized: Obstacle | None = None
 
 
 class Place(NamedTuple):
@@ -41,13 +42,22 @@ def state_of(
     return State(replace(inventory, on_scan=on_scan))
 
 
+def declare_resizes(training: Training) -> None:
+    """Tell a training what its front would make of another number of ranks."""
+    if why_not_resized is not None:
+        training.refuse_resizes(why_not_resized)
+    elif keeps_batch:
+        training.set_keeper("accumulation")
+
+
 def recover(training: Training, own_save: OwnSave) -> Place | None:
     """Select the snapshot to resume from, unless the script is about to load a later save of its own.
 
     If a marked loop has taken the snapshot and may follow, the training is closed.
     """
     training.verifier.watch_loaders()
-    may_lag = training.keeps_state or options_in(os.environ).may_resize
+    declare_resizes(training)
+    may_lag = training.keeps_state or training.may_resize
     training.recover(training.agree(_step_of(own_save), min) if may_lag else 0)
     if training.label is None:
         return None

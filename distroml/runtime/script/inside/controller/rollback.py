@@ -69,6 +69,10 @@ class Rollback:
         register_optimizer_step_post_hook(self._updated)
 
     @property
+    def training(self) -> Training | None:
+        return self._training
+
+    @property
     def is_active(self) -> bool:
         return self._is_active and os.getpid() == self._pid
 
@@ -127,6 +131,11 @@ class Rollback:
 
     def resume_point(self) -> ResumePoint | None:
         return self._goal if self._meet() else None
+
+    def move_goal(self, position: Any) -> None:
+        """Implement ``controller.move_goal``."""
+        if self._goal is not None:
+            self._goal = self._goal._replace(position=position)
 
     def steer(self) -> ResumePoint | None:
         goal = self.resume_point()

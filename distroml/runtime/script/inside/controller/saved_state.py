@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import pickle
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -14,7 +13,6 @@ from distroml.model.layout.checks import Check, Fallback, fallback_after
 from distroml.model.layout.obstacles import GivenUp, NoReplay, NoSnapshot, NotResumed, Obstacle
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.script.inside import log
-from distroml.runtime.script.inside.options import options_in
 from distroml.runtime.script.inside.restore.replay.collectives.peers import Peers
 from distroml.runtime.script.inside.restore.replay.session import session
 from distroml.runtime.script.inside.restore.rollback.files.keeper import Files, Saved
@@ -160,7 +158,7 @@ class SnapshotsInReplay(Training):
     def is_on_request(self) -> bool:
         """Whether no snapshot is taken unless the writer asks for one."""
         is_wanted = self._keeping is not None and not self._keeping.terms.only_on_request
-        return not (is_wanted or options_in(os.environ).may_resize)
+        return not (is_wanted or self.may_resize)
 
     def take_over(self) -> None:
         """Find the last generation's snapshot, which stays until this one has a newer."""

@@ -56,7 +56,7 @@ class Session:
         self.is_between_steps = True
         self.saves = 0
         """The number of saves that all ranks have announced."""
-        self._recording: Recording | None = None
+        self.recording: Recording | None = None
         """The recording of a rehearsal, until its end."""
         self._has_begun = False
         self._obstacle: Obstacle | None = None
@@ -87,7 +87,7 @@ class Session:
     @property
     def is_rehearsing(self) -> bool:
         """Whether this is a standby process that runs the script as a newcomer, and has not met the other ranks."""
-        return self._recording is not None
+        return self.recording is not None
 
     @property
     def has_recovered(self) -> bool:
@@ -111,14 +111,14 @@ class Session:
         assert recording.opening is not None
         (member := Member()).rehearse(recording.opening)
         self._begin(member).recorder.is_offered = True
-        self._recording = recording
+        self.recording = recording
 
     def dry_inputs(self) -> Iterator[Any]:
         assert self.loop is not None
-        assert self._recording is not None
+        assert self.recording is not None
         self.loop.is_steered = True
         rehearsal.begin_steps()
-        for data in self._recording.inputs:
+        for data in self.recording.inputs:
             if not rehearsal.skips_steps():
                 yield pickling.loads(data)
 
@@ -139,17 +139,17 @@ class Session:
 
     def _end_rehearsal(self) -> None:
         """If this process rehearses, wait until a rank is lost, and meet the survivors."""
-        if self._recording is not None and (loop := self.active_loop) is not None:
-            sizes = () if rehearsal.sleeps() else self._recording.state_sizes
+        if self.recording is not None and (loop := self.active_loop) is not None:
+            sizes = () if rehearsal.sleeps() else self.recording.state_sizes
             loop.member.holdings.reserve.touch(sizes, rehearsal.is_needed)
             sleep.until_replayed(list(self.wrappers))
-            self._recording = None
+            self.recording = None
             self._meet_through(loop.member, os.environ.get(ADDRESS_VARIABLE, ""), None)
 
     def fall_back(self, obstacle: Obstacle) -> None:
         if (loop := self.active_loop) is not None and link.is_dry:
             # It rehearses a marked loop, and its rank has left replay here too.
-            loop.obstacle, loop.is_joining, self._recording = obstacle, False, None
+            loop.obstacle, loop.is_joining, self.recording = obstacle, False, None
             loop.member.is_behind = loop.member.has_recovered = False
             loop.member.holdings.close()
             self._leave_channels()

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Generator, Iterator
+from collections.abc import Callable, Generator, Iterator
+from itertools import islice
 from typing import Any
 
 import torch
@@ -17,6 +18,7 @@ from distroml.model.layout.obstacles import Obstacle
 from distroml.runtime.script.inside.injected.hooks.table import MEMORY
 from distroml.runtime.script.inside.patching import replaced
 from distroml.runtime.script.inside.probing import Need, why_unfit
+from distroml.runtime.script.inside.state import resizes
 from distroml.runtime.script.inside.state.loaders.tracking import track, why_not_trackable
 
 _DISPATCHER = "accelerate.data_loader:DataLoaderDispatcher"
@@ -72,12 +74,21 @@ class PreparedEpoch:
             )
         return state
 
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Advance the iterator to the lost process's position, using ``Batches.restore``."""
+    def load_state_dict(
+        self, state: dict[str, Any], as_on_first_rank: Callable[[Any], Any] = lambda value: value
+    ) -> None:
+        """Advance the iterator to the lost process's position, using ``Batches.restore``.
+
+        Args:
+            as_on_first_rank: returns rank 0's value, when all ranks load a state of another number.
+        """
         if not state["has_begun"]:
             self.batches.restore(state["batches"])
             return
         self._loader.skip_batches = 0  # they are among the batches that are read again
+        if self._dispatches and resizes.current is not None:
+            self._move_dispatcher(state["batches"], *state["dispatch"][:2], as_on_first_rank)
+            return
         if self._dispatches:
             self._resume_dispatcher(state["batches"], *state["dispatch"])
             return
@@ -88,28 +99,73 @@ class PreparedEpoch:
     def _resume_dispatcher(
         self, saved: dict[str, Any], first: Any, info: Any, is_last: bool
     ) -> None:
-        loader, module = self._loader, sys.modules["accelerate.data_loader"]
+        loader = self._loader
         count, per_fetch = saved["progress"]["count"], _batches_per_fetch(loader)
         held = count % per_fetch if is_last else min(count, per_fetch)
-        dummy = torch.zeros(loader.state.num_processes) if first is None else first
-        fetched = [(dummy, info)]
 
         def fetch(batches: Iterator[Any]) -> tuple[Any, Any]:
-            if fetched:
-                return fetched.pop()
             loader._stop_iteration = is_last
-            parts = [next(batches) for _ in range(held)]
-            if not parts:  # only rank 0 loads
-                return None, info
-            return parts[0] if loader.split_batches else module.concatenate(parts, dim=0), info
+            return self._joined([next(batches) for _ in range(held)]), info
 
         self.batches.resume(saved, held)
+        self._prime_dispatcher(first, info, fetch)
+
+    def _move_dispatcher(
+        self, saved: dict[str, Any], first: Any, info: Any, as_on_first_rank: Callable[[Any], Any]
+    ) -> None:
+        """Go to the place of another number of ranks. Their batches differ, so rank 0 describes the next one anew."""
+        loader, module, resize = (
+            self._loader,
+            sys.modules["accelerate.data_loader"],
+            resizes.current,
+        )
+        rank, ranks = loader.state.process_index, loader.state.num_processes
+        per_fetch = _batches_per_fetch(loader) * (rank == 0)
+        if first is not None:  # it has one sample for each rank
+            repeated = module.concatenate([first] * ranks, dim=0)
+            first = loader.slice_fn(
+                repeated, slice(0, ranks), process_index=rank, num_processes=ranks
+            )
+
+        def fetch(batches: Iterator[Any]) -> tuple[Any, Any]:
+            parts = [*islice(batches, per_fetch)]
+            is_last = len(parts) < per_fetch
+            batch = None if is_last and loader._drop_last else self._joined(parts)
+            described = [None, True] if batch is None else [module.get_data_structure(batch), False]
+            loader._stop_iteration, described = as_on_first_rank((is_last, described))
+            return batch, described
+
+        count = saved["progress"]["count"] - saved.get("trail", {}).get("held", 0)
+        self.batches.resume(saved | {"place": (count if rank == 0 else 0, 0)})
+        assert resize is not None
+        with replaced(resize, "taken", resize.taken if rank == 0 else 0):
+            self._prime_dispatcher(first, info, fetch)
+        if rank:  # it loads nothing, so it has no step to read again
+            resize.moved.clear()
+
+    def _prime_dispatcher(
+        self, first: Any, info: Any, fetch: Callable[[Iterator[Any]], tuple[Any, Any]]
+    ) -> None:
+        """Run the iterator through a dummy batch, so that it holds the one that ``fetch`` returns."""
+        loader, module = self._loader, sys.modules["accelerate.data_loader"]
+        dummy = torch.zeros(loader.state.num_processes) if first is None else first
+        fetched = [(dummy, info)]
         with (
             MEMORY.replaced(module, "broadcast", lambda batch, **_: dummy),
             MEMORY.replaced(loader, "slice_fn", lambda batch, *_, **__: batch),
-            MEMORY.replaced(loader, "_fetch_batches", fetch),
+            MEMORY.replaced(
+                loader,
+                "_fetch_batches",
+                lambda batches: fetched.pop() if fetched else fetch(batches),
+            ),
         ):
             next(self.iterator)
+
+    def _joined(self, parts: list[Any]) -> Any:
+        if not parts:  # only rank 0 loads
+            return None
+        module = sys.modules["accelerate.data_loader"]
+        return parts[0] if self._loader.split_batches else module.concatenate(parts, dim=0)
 
 
 def _dispatches(loader: object) -> bool:

@@ -13,9 +13,11 @@ from typing import Any, NamedTuple
 
 from torch.utils.data import IterableDataset
 
-from distroml.model.layout.obstacles import Obstacle, Unsupported
+from distroml.model.layout.obstacles import NotResized, NotResumed, Obstacle, Unsupported
 from distroml.runtime.script.inside import controller
+from distroml.runtime.script.inside.fronts.frameworks.accelerate.sizing import Course
 from distroml.runtime.script.inside.fronts.frameworks.accelerate.state import LoopState
+from distroml.runtime.script.inside.fronts.frameworks.shared.batching import Batching
 from distroml.runtime.script.inside.fronts.frameworks.shared.gradients import LeftGradients
 from distroml.runtime.script.inside.fronts.frameworks.shared.hooking import guarded
 from distroml.runtime.script.inside.fronts.frameworks.shared.saves import held_back
@@ -23,7 +25,7 @@ from distroml.runtime.script.inside.fronts.loops.sites import is_at_for
 from distroml.runtime.script.inside.injected import callers
 from distroml.runtime.script.inside.injected.hooks.table import IN_PLACE
 from distroml.runtime.script.inside.probing import Need
-from distroml.runtime.script.inside.state import counting
+from distroml.runtime.script.inside.state import counting, resizes
 from distroml.runtime.script.inside.state.capture.optimizers import innermost
 from distroml.runtime.script.inside.state.loaders import tracking
 from distroml.runtime.script.inside.state.loaders.batches import Batches
@@ -42,6 +44,8 @@ class Position(NamedTuple):
     batch: int
     batches: int | None
     """The loader's length, which ``skip_first_batches`` reduces, or None for a stream."""
+    batching: Batching | None = None
+    course: Course | None = None
 
 
 class Loop:
@@ -64,7 +68,9 @@ class Loop:
         """A strong reference that keeps the loader tracked between epochs."""
         self._checked: set[tuple[object, ...]] = set()
         self._fast_forwarding = ExitStack()
-        self._own = LoopState(accelerator, frame, controller.Accessors(self._place, self._go_to))
+        place = controller.Accessors(self._place, self._go_to)
+        self._own = LoopState(accelerator, frame, place, numbers)
+        self._sizing = self._own.sizing
         models, optimizers = self._own.models(), accelerator._optimizers
         left = {"gradients": LeftGradients(models)} if len(optimizers) > 1 else {}
         self._state = controller.Inventory(
@@ -89,7 +95,7 @@ class Loop:
             controller.fall_back(Unsupported.EPOCHS_NOT_PLAIN())
         self._has_begun = True
         if point := controller.recovery.steer():
-            numbers = range(point.position.epoch, self._numbers.stop)
+            numbers = self._epochs_from(point.position)
             self._fast_forwarding.enter_context(counting.enumerate_counts_skipped())
             self._fast_forwarding.enter_context(
                 held_back(*((type(self._accelerator), name) for name in _SAVES))
@@ -105,8 +111,18 @@ class Loop:
             self._fast_forwarding.close()
             controller.recovery.end_of_training()
 
+    def _epochs_from(self, position: Position) -> Iterator[int]:
+        """Yield the epochs that remain. After a resize, only the first one's loader tells how many they are."""
+        epoch = position.epoch
+        is_resized = position.batching is not None and position.batching.is_resized
+        if is_resized or resizes.current is not None:
+            yield epoch
+            epoch += 1
+        yield from range(epoch, self._sizing.course.stop)
+
     def _count_step(self, *_: object) -> None:
         self._step += 1
+        self._sizing.note_update()
 
     def _iterate(self, iterate: Callable[[Any], Iterator[Any]], loader: Any) -> Iterator[Any]:
         trains, self._awaits_loader = self._awaits_loader, False
@@ -130,28 +146,45 @@ class Loop:
         tracking.stop_intercepting()
         self._pass = epoch = PreparedEpoch(loader, batches)
         self._batches = epoch.batches
-        return self._train(
-            epoch, None if isinstance(loader.dataset, IterableDataset) else len(loader)
-        )
+        self._sizing.begin_epoch(loader)
+        count = None if isinstance(loader.dataset, IterableDataset) else len(loader)
+        return self._train(loader, epoch, count)
 
-    def _train(self, epoch: PreparedEpoch, count: int | None) -> Iterator[Any]:
+    def _resume(self, point: controller.ResumePoint, loader: Any, count: int | None) -> Position:
+        """Return the position in this start's loader that stands for the one of ``point``."""
+        saved, sizing = point.position, self._sizing
+        is_resize = resizes.current is not None
+        if is_resize and not (sizing.course.is_whole and (saved.course or sizing.course).is_whole):
+            front = "an epoch of Accelerate that has begun with skip_first_batches"
+            controller.recovery.restart(NotResized.FRONT_CANNOT_RESIZE(front=front))
+        taken = sizing.resume(loader, count, saved)
+        if self._epoch >= sizing.course.stop:
+            controller.recovery.restart(NotResumed.BEYOND_LAST_STEP(step=point.step))
+        moved = self._position(taken, count if is_resize else saved.batches)
+        goal: Position = controller.move_goal(moved).position
+        return goal._replace(epoch=self._epoch, batches=count)
+
+    def _position(self, taken: int, count: int | None) -> Position:
+        return Position(self._epoch, taken, count, self._sizing.batching, self._sizing.course)
+
+    def _train(self, loader: Any, epoch: PreparedEpoch, count: int | None) -> Iterator[Any]:
         taken, is_idle = 0, True
         while True:
             if point := controller.recovery.resume_point():
                 self._fast_forwarding.close()
-                self._step, taken = point.step, point.position.batch
+                position = self._resume(point, loader, count)
+                self._step, taken = point.step, position.batch
                 counting.Skipped.count += taken
-                controller.recovery.step_boundary(
-                    self._step, self._state, Position(self._epoch, taken, count)
-                )
+                controller.recovery.step_boundary(self._step, self._state, position)
             elif count != 0 and not epoch.has_ended and controller.recovery.is_between_steps:
                 controller.recovery.check_for_saves()
                 accumulated = self._accelerator.gradient_accumulation_steps
-                if count and self._epoch == self._numbers[-1] and taken + accumulated >= count:
+                is_last_epoch = self._epoch + 1 == self._sizing.course.stop
+                if count and is_last_epoch and taken + accumulated >= count:
                     controller.recovery.before_last_step()
-                controller.recovery.step_boundary(
-                    self._step, self._state, Position(self._epoch, taken, count)
-                )
+                self._sizing.look(self._step)
+                position = self._position(taken, count)
+                controller.recovery.step_boundary(self._step, self._state, position)
             step = self._step
             try:
                 batch = next(epoch.iterator)
@@ -188,7 +221,7 @@ class Loop:
     def _go_to(self, place: dict[str, Any]) -> None:
         assert self._pass is not None
         self._persistent.load_state_dict(place["others"])
-        self._pass.load_state_dict(place["training"])
+        self._pass.load_state_dict(place["training"], controller.as_on_first_rank)
 
 
 def _frames_up_to(outermost: FrameType) -> list[FrameType]:

@@ -8,6 +8,7 @@ from typing import Any
 
 from torch import nn
 
+from distroml.runtime.script.inside.fronts.frameworks.accelerate.sizing import Sizing
 from distroml.runtime.script.inside.fronts.frameworks.shared.rank_state import RankState
 from distroml.runtime.script.inside.state.capture.randomness import Randomness
 
@@ -19,13 +20,15 @@ class LoopState(RankState):
 
     Args:
         place: saves and restores the loaders' positions through ``state_dict`` and ``load_state_dict``.
+        numbers: those of the script's epochs.
     """
 
-    def __init__(self, accelerator: Any, frame: FrameType, place: Any) -> None:
+    def __init__(self, accelerator: Any, frame: FrameType, place: Any, numbers: range) -> None:
         self._accelerator, self._place = accelerator, place
         self.frames = [frame]
         """The script's stack frames, from the epoch loop to the batch loop."""
         super().__init__(self._passes)
+        self.sizing = Sizing(accelerator, self.overrides, numbers)
 
     def models(self) -> list[nn.Module]:
         wrapped = self._accelerator._models
@@ -38,7 +41,8 @@ class LoopState(RankState):
             "iterations": self._passes(),
             "overflows": [optimizer._is_overflow for optimizer in self._accelerator._optimizers],
             "place": self._place.state_dict(),
-            "variables": self._variables.state_dict(),
+            "variables": self._saved_variables(),
+            "schedules": self.sizing.state_dict(),
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -52,6 +56,7 @@ class LoopState(RankState):
             optimizer._is_overflow = overflow
         with Randomness({}).preserved():
             self._load_variables(state["variables"], (self._place.load_state_dict, state["place"]))
+        self.sizing.load_state_dict(state.get("schedules"))
 
     def _roots(self) -> dict[str, object]:
         roots: dict[str, object] = {

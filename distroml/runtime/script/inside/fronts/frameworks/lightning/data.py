@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
+from fractions import Fraction
 from typing import Any
 
 import torch
@@ -13,6 +15,7 @@ from distroml.runtime.script.inside.fronts.frameworks.lightning.coverage import 
     why_not_data,
 )
 from distroml.runtime.script.inside.patching import replaced
+from distroml.runtime.script.inside.state import resizes
 from distroml.runtime.script.inside.state.capture import pickling, plain_bytes
 from distroml.runtime.script.inside.state.capture.randomness import Randomness
 from distroml.runtime.script.inside.state.loaders.batches import Batches
@@ -135,3 +138,26 @@ class Data:
         fetcher.combined_loader._iterator._idx = state["taken"] - held
         fetcher.batches = [next(fetcher.iterator) for _ in range(held)]
         fetcher.fetched, fetcher.done = state["fetched"]
+
+    def move_to(self, state: dict[str, Any], taken: int, share: Fraction) -> None:
+        """Do what ``go_to`` does, for the state of another number of ranks.
+
+        Args:
+            taken: the batches of this epoch that count as consumed.
+            share: how many of them stand for one of the state's.
+        """
+        assert resizes.current is not None
+        fetcher, held = self._trainer.fit_loop._data_fetcher, state["held"]
+        # After a checkpoint in this epoch, Lightning counts batches that its loaders have not given.
+        read = max(0, taken - int((state["fetched"][0] - state["taken"]) * share))
+        resizes.current.taken = read
+        self._persistent.load_state_dict(state["others"])
+        for batches, saved in zip(self._batches, state["batches"], strict=True):
+            batches.resume(saved, held)
+        fetcher.iterator = iter(fetcher.combined_loader)
+        fetcher.combined_loader._iterator._idx = read
+        fetcher.batches = []
+        with suppress(StopIteration):  # the stream of these ranks may end here
+            for _ in range(held):
+                fetcher.batches.append(next(fetcher.iterator))
+        fetcher.fetched, fetcher.done = taken + len(fetcher.batches), len(fetcher.batches) < held

@@ -21,7 +21,9 @@ from distroml.runtime.script.inside.fronts.frameworks.lightning.coverage import 
     why_not_trainer,
 )
 from distroml.runtime.script.inside.fronts.frameworks.lightning.loggers import agree_on_folders
+from distroml.runtime.script.inside.fronts.frameworks.lightning.sizing import Sizing
 from distroml.runtime.script.inside.fronts.frameworks.lightning.state import FitState
+from distroml.runtime.script.inside.fronts.frameworks.shared.batching import Batching
 from distroml.runtime.script.inside.fronts.frameworks.shared.gradients import LeftGradients
 from distroml.runtime.script.inside.fronts.frameworks.shared.hooking import Call, Hook
 from distroml.runtime.script.inside.fronts.frameworks.shared.saves import (
@@ -29,6 +31,7 @@ from distroml.runtime.script.inside.fronts.frameworks.shared.saves import (
     unless_discarded,
 )
 from distroml.runtime.script.inside.probing import Need
+from distroml.runtime.script.inside.state import resizes
 
 
 class Position(NamedTuple):
@@ -37,6 +40,7 @@ class Position(NamedTuple):
     epochs_completed: int
     epochs_processed: int
     batch: int
+    batching: Batching | None = None
 
 
 def hooks(package: str) -> dict[Need, Hook]:
@@ -48,6 +52,7 @@ def hooks(package: str) -> dict[Need, Hook]:
         Need(f"{trainer}._run", ("ckpt_path",)): fit.run,
         Need(f"{trainer}._Trainer__setup_profiler"): fit.after_meeting,
         Need(f"{connector}._restore_modules_and_callbacks"): fit.restore,
+        Need(f"{package}.strategies.strategy:Strategy.setup_optimizers"): fit.set_up_optimizers,
         Need(f"{trainer}._run_sanity_check"): fit.check_sanity,
         Need(f"{loops}.fit_loop:_FitLoop.setup_data"): fit.set_up_data,
         Need(f"{loops}.evaluation_loop:_EvaluationLoop.setup_data"): fit.set_up_data,
@@ -70,6 +75,7 @@ class _Fit:
         self._has_begun = self._has_gone_back = False
         self._own: FitState | None = None
         """The rank-specific state, set while ``fit`` is running with recovery enabled."""
+        self._sizing: Sizing | None = None
         self._state: controller.Inventory | None = None
         self._fast_forwarding = ExitStack()
 
@@ -86,11 +92,13 @@ class _Fit:
         elif strategy := sharding_of(trainer):
             controller.observe_sharding(strategy, can_go_back=strategy == "ModelParallelStrategy")
         self._has_begun |= is_fit
+        if is_fit:
+            self._sizing = Sizing(self._package, trainer)
         try:
             call()
         finally:
             if is_fit:
-                self._own, self._has_gone_back = None, False
+                self._own, self._sizing, self._has_gone_back = None, None, False
                 self._fast_forwarding.close()
 
     def after_meeting(self, call: Call) -> None:
@@ -101,11 +109,19 @@ class _Fit:
 
     def restore(self, call: Call) -> None:
         trainer = call.instance.trainer
-        if trainer.state.fn == "fit" and controller.recovery.is_active:
-            self._own = FitState(self._package, trainer)
+        if self._sizing and trainer.state.fn == "fit" and controller.recovery.is_active:
+            self._own = FitState(self._package, trainer, self._sizing)
             if controller.is_resuming():
                 self._fast_forwarding.enter_context(held_back((type(trainer), "save_checkpoint")))
         call()
+
+    def set_up_optimizers(self, call: Call) -> None:
+        sizing = self._sizing if controller.recovery.is_active else None
+        if sizing:
+            sizing.choose()
+        call()
+        if sizing:
+            sizing.scale_schedules()
 
     def check_sanity(self, call: Call) -> None:
         if controller.is_resuming():
@@ -142,6 +158,10 @@ class _Fit:
         call()
 
     def set_up_data(self, call: Call) -> None:
+        loop, sizing = call.instance, self._sizing if controller.recovery.is_active else None
+        is_training = loop is loop.trainer.fit_loop
+        if sizing and is_training:
+            sizing.choose()
         if (
             self._own
             and controller.recovery.is_active
@@ -150,6 +170,8 @@ class _Fit:
             self._own.data.set_up(call, call.instance)
         else:
             call()
+        if sizing and is_training and loop._combined_loader is not None:
+            sizing.note_loaders(loop._combined_loader.flattened)
 
     def iterate(self, call: Call) -> None:
         if self._own and controller.recovery.is_active:
@@ -159,21 +181,25 @@ class _Fit:
     def begin_epoch(self, call: Call) -> None:
         if point := controller.recovery.resume_point():
             progress = call.instance.epoch_progress.current
-            progress.completed, progress.processed, _ = point.position
+            progress.completed, progress.processed, *_ = point.position
         call()
 
     def advance(self, call: Call) -> None:
         loop, trainer = call.instance, call.instance.trainer
-        if self._own and controller.recovery.is_active:
+        if self._own and (sizing := self._sizing) and controller.recovery.is_active:
             self._state = self._state or _state_of(trainer, self._own)
             if point := controller.recovery.resume_point():
                 self._fast_forwarding.close()
+                position = point.position._replace(batching=sizing.batching)
+                if resizes.current is not None:
+                    loader = self._own.data.loaders("training")[0]
+                    position = position._replace(batch=sizing.move(loader, position.batch))
+                point = controller.move_goal(position)
                 controller.recovery.step_boundary(point.step, self._state, point.position)
             elif _is_boundary(loop):
                 epochs = trainer.fit_loop.epoch_progress.current
-                position = Position(
-                    epochs.completed, epochs.processed, loop.batch_progress.current.ready
-                )
+                batch = loop.batch_progress.current.ready
+                position = Position(epochs.completed, epochs.processed, batch, sizing.batching)
                 if _is_last_step(loop):
                     controller.recovery.before_last_step()
                 controller.recovery.step_boundary(loop.global_step, self._state, position)

@@ -9,7 +9,9 @@ from distroml.runtime.script.inside.fronts.frameworks.lightning.coverage import 
 from distroml.runtime.script.inside.fronts.frameworks.lightning.data import Data
 from distroml.runtime.script.inside.fronts.frameworks.lightning.logged import Logged
 from distroml.runtime.script.inside.fronts.frameworks.lightning.loggers import Folders, Tables
+from distroml.runtime.script.inside.fronts.frameworks.lightning.sizing import Sizing
 from distroml.runtime.script.inside.fronts.frameworks.shared.rank_state import RankState
+from distroml.runtime.script.inside.state import resizes
 from distroml.runtime.script.inside.state.capture.randomness import Randomness
 
 _LEFT_OUT_OF = {
@@ -37,9 +39,9 @@ class FitState(RankState):
     Create it before a checkpoint is loaded, because a newcomer loads none.
     """
 
-    def __init__(self, package: str, trainer: Any) -> None:
-        self._trainer = trainer
-        self.data = Data(package, trainer, made=lambda name: self._variables.begin_with(name))
+    def __init__(self, package: str, trainer: Any, sizing: Sizing) -> None:
+        self._trainer, self._sizing = trainer, sizing
+        self.data = Data(package, trainer, made=self._begin_with)
         for module in (trainer.lightning_module, trainer.datamodule):
             getattr(module, "hparams", None)  # made when first read, such as in a save
         epoch_loop = trainer.fit_loop.epoch_loop
@@ -55,7 +57,7 @@ class FitState(RankState):
                 if is_a(callback, "Timer")
             },
         }
-        super().__init__(lambda: trainer.current_epoch)
+        super().__init__(lambda: trainer.current_epoch, sizing.overrides)
 
     def note_use(self) -> None:
         super().note_use()
@@ -63,15 +65,23 @@ class FitState(RankState):
 
     def state_dict(self) -> dict[str, Any]:
         parts = {name: part.state_dict() for name, part in self._parts.items()}
-        return {"data": self.data.state_dict(), "variables": self._variables.state_dict(), **parts}
+        return {"data": self.data.state_dict(), "variables": self._saved_variables(), **parts}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        with Randomness({}).preserved():
-            stages = (self.data.make_loaders, state["data"]), (self.data.go_to, state["data"])
+        with Randomness({}).preserved(), self._sizing.moving_counters():
+            go_to = self.data.go_to if resizes.current is None else self._move
+            stages = (self.data.make_loaders, state["data"]), (go_to, state["data"])
             self._load_variables(state["variables"], *stages)
         state = {"folders": {}, **state}  # states of 0.5.0 lack it
         for name, part in self._parts.items():
             part.load_state_dict(state[name])
+
+    def _move(self, data: dict[str, Any]) -> None:
+        self.data.move_to(data, self._sizing.taken, self._sizing.share)
+
+    def _begin_with(self, root: str) -> None:
+        with self.overrides.lifted():
+            self._variables.begin_with(root)
 
     def _roots(self) -> dict[str, object]:
         trainer, epoch_loop = self._trainer, self._trainer.fit_loop.epoch_loop

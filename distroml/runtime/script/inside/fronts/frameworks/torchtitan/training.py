@@ -8,7 +8,7 @@ from functools import partial
 from types import FrameType
 from typing import Any
 
-from distroml.model.layout.obstacles import NotWarm, Obstacle, Unsupported
+from distroml.model.layout.obstacles import NotResized, NotWarm, Obstacle, Unsupported
 from distroml.runtime.script.inside import controller
 from distroml.runtime.script.inside.fronts.frameworks.shared.hooking import (
     Call,
@@ -40,6 +40,8 @@ def _meet(call: Call) -> None:
         frame = frame.f_back
     if frame is not None:
         controller.observe_sharding("torchtitan", can_go_back=True)
+        # Its loader has a stream for each rank, and refuses the state of another number.
+        controller.observe_resizes(NotResized.FRONT_CANNOT_RESIZE(front="torchtitan"))
         trainer = frame.f_locals["self"]
         IN_PLACE.steer(trainer, "train", _Training(trainer).train)
     call()

@@ -9,7 +9,7 @@ from typing import Any
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from distroml.model.layout.obstacles import NotWarm, Obstacle, Unsupported
+from distroml.model.layout.obstacles import NotResized, NotWarm, Obstacle, Unsupported
 from distroml.runtime.script.inside.fronts.frameworks.shared.callbacks import why_unknown
 from distroml.runtime.script.inside.state.loaders.prepared import why_not_resumable
 from distroml.runtime.training.state.values.variables.user_code import is_user_code
@@ -80,17 +80,32 @@ def _why_not_generating(trainer: Any) -> Obstacle | None:
     A newcomer must regenerate the lost rank's completions, which works if they depend only on the weights and torch's
     RNGs. Completions stored for later steps are attributes of the trainer, and are transferred like any other.
     """
-    of_trl = [cls for cls in type(trainer).__mro__ if cls.__module__.startswith("trl.")]
-    if not of_trl or not hasattr(trainer.args, "use_vllm"):  # those that generate have this option
+    if (kind := _generating_class(trainer)) is None:
         return None
-    name = of_trl[0].__name__
-    if of_trl[0].__module__ not in _COVERED_GENERATING:
+    name = kind.__name__
+    if kind.__module__ not in _COVERED_GENERATING:
         return Unsupported.GENERATES_TEXT(trainer=name)
     used = [option for option in _ENGINES if getattr(trainer.args, option, None)]
     used += [attribute for attribute in _ROLLOUTS if getattr(trainer, attribute, None)]
     if feature := used[0] if used else sharding_of(trainer):
         return Unsupported.GENERATES_ELSEWHERE(trainer=name, feature=feature)
     return None
+
+
+def _generating_class(trainer: Any) -> type | None:
+    """Return the trainer's nearest class of TRL, if that generates text."""
+    of_trl = (cls for cls in type(trainer).__mro__ if cls.__module__.startswith("trl."))
+    # Those that generate have this option.
+    return next(of_trl, None) if hasattr(trainer.args, "use_vllm") else None
+
+
+def why_not_resized(trainer: Any) -> Obstacle | None:
+    """Return why the trainer cannot go on with another number of ranks, or None.
+
+    One that generates text keeps each rank's completions for later steps, and counts its place in them by batches.
+    """
+    kind = _generating_class(trainer)
+    return None if kind is None else NotResized.FRONT_CANNOT_RESIZE(front=kind.__name__)
 
 
 def why_not_wrapped(model: nn.Module) -> Obstacle | None:

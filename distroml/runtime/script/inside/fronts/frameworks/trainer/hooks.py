@@ -88,6 +88,7 @@ class Hooks:
         elif split := coverage.sharding_of(call.instance):
             controller.observe_sharding(split)
         self._has_trained = True
+        controller.observe_resizes(coverage.why_not_resized(call.instance))
         controller.observe_framework(
             "Trainer",
             functools.partial(saves.step_of, call.instance, call["resume_from_checkpoint"]),
@@ -103,7 +104,10 @@ class Hooks:
             if controller.recovery.is_active:
                 self._persistent = persistent.PersistentLoaders()
                 self._training = self._kind(call.instance, self._persistent)
-            call()
+            if self._training is not None and self._training.sizing.batching.is_adjusted:
+                call(batch_size=call.instance._train_batch_size)
+            else:
+                call()
             if self._training is not None and self._training.is_covered:
                 # The best checkpoint may be gone by now, which is only a warning.
                 controller.recovery.weights_loaded()

@@ -19,6 +19,7 @@ from distroml.runtime.script.inside.fronts.frameworks.trainer.training import (
     Training,
 )
 from distroml.runtime.script.inside.probing import Need
+from distroml.runtime.script.inside.state import resizes
 
 _CARRIED = ("step", "tr_loss", "grad_norm", "learning_rate")
 """The local variables of the Trainer's loop that carry over from one step to the next."""
@@ -44,7 +45,8 @@ class SingleMethodTraining(Training):
             self._rehearse(names["model"])
         if self._goal is not None:
             self._steer()
-            epoch, taken, skipped, checkpoint = self._goal.position
+            self._count_epochs(names)
+            epoch, taken, skipped, checkpoint, _ = self._goal.position
             names["epochs_trained"] = epoch
             names["steps_trained_in_current_epoch"] = skipped
             names["resume_from_checkpoint"] = checkpoint or NO_CHECKPOINT
@@ -78,3 +80,5 @@ class SingleMethodTraining(Training):
         loss = saved["tr_loss"].to(names["tr_loss"].device, copy=True)
         for name, value in (saved | {"tr_loss": loss}).items():
             names[name] = value
+        if resizes.current is not None:
+            names["step"] = self._position.taken - 1

@@ -60,6 +60,8 @@ class SplitMethodsTraining(Training):
                 names[name] = value
         elif self._goal is None and controller.is_resuming():  # it rehearses the loop itself
             self._steer()
+        if self._goal is not None:
+            self._count_epochs(self._locals())
         call()
 
     def on_prediction_step(self, call: Call) -> None:
@@ -79,7 +81,10 @@ class SplitMethodsTraining(Training):
         self._begin_epoch({name: call[name] for name in OF_AN_EPOCH} | changed)
         if self._goal is None:
             return changed
-        return changed | {"resume_from_checkpoint": self._position.checkpoint or NO_CHECKPOINT}
+        return changed | {
+            "resume_from_checkpoint": self._position.checkpoint or NO_CHECKPOINT,
+            "steps_trained_in_current_epoch": self._position.taken,
+        }
 
     def _run_again(self, call: Call, active: list[Any], goal: controller.ResumePoint) -> None:
         """Run the epochs from that of ``goal`` to the last, since the Trainer's own ``for`` statement cannot go back.
@@ -90,6 +95,7 @@ class SplitMethodsTraining(Training):
         trainer, self._goal, self._epoch = self.trainer, goal, None
         trainer.accelerator.gradient_state.dataloader_references = active
         self._steer()
+        self._count_epochs()
         beginning = dict(zip(_BEGINNING, (goal.position.epoch, goal.position.taken), strict=True))
         for epoch in range(goal.position.epoch, trainer.state.num_train_epochs):
             trainer.control = trainer.callback_handler.on_epoch_begin(

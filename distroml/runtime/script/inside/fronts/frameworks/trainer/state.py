@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from types import MethodType
 from typing import Any
@@ -16,8 +16,6 @@ from distroml.runtime.script.inside import controller
 from distroml.runtime.script.inside.fronts.frameworks.shared.gradients import LeftGradients
 from distroml.runtime.script.inside.fronts.frameworks.shared.rank_state import RankState
 from distroml.runtime.script.inside.fronts.frameworks.trainer.history import History
-from distroml.runtime.script.inside.state.edits import edit
-from distroml.runtime.script.inside.state.variables.carried import NotCarried
 
 _CARRIED_APART = frozenset(
     ("optimizer", "lr_scheduler", "model_wrapped", "gather_function", "_eval_dataloaders")
@@ -30,21 +28,25 @@ class TrainerRankState(RankState):
     """The callbacks, script variables and loader positions of one Trainer, as a stateful object.
 
     Create it when the loop starts, before a checkpoint is read. All later changes are transferred to a newcomer.
+
+    Args:
+        on_load: runs once the variables are restored.
     """
 
-    def __init__(self, trainer: Any, place: controller.Accessors) -> None:
-        self._trainer, self._place = trainer, place
+    def __init__(
+        self, trainer: Any, place: controller.Accessors, on_load: Callable[[], None]
+    ) -> None:
+        self._trainer, self._place, self._on_load = trainer, place, on_load
         self.history, self._first_gather = History(trainer), trainer.gather_function
         super().__init__(lambda: int(trainer.state.epoch or 0))
 
     @contextmanager
     def rehearsing(self) -> Iterator[None]:
         """Note what the dry steps in the block do to the variables, so that the restoration undoes it."""
-        variables = self._variables
-        variables.scan(is_thorough=False)
+        self.scan(is_thorough=False)
         yield
-        variables.scan(is_thorough=True)
-        variables.is_training, variables.is_used = False, True
+        self.scan(is_thorough=True)
+        self._variables.is_training, self._variables.is_used = False, True
 
     def state(self) -> controller.Inventory:
         """Return the trainer's complete ``controller.Inventory``. The optimizer and scheduler must already exist."""
@@ -68,7 +70,7 @@ class TrainerRankState(RankState):
     def state_dict(self) -> dict[str, Any]:
         return {
             "callbacks": list(self._callbacks()),
-            "variables": self._variables.state_dict(),
+            "variables": self._saved_variables(),
             "place": self._place.state_dict(),
             "forwarded": self._forwarded_methods(),
             "has_evaluated": not isinstance(self._trainer.gather_function, functools.partial),
@@ -76,8 +78,6 @@ class TrainerRankState(RankState):
 
     def load_state_dict(self, saved: dict[str, Any]) -> None:
         trainer, callbacks = self._trainer, self._callbacks()
-        if edit.holds_new("gradient_accumulation_steps"):
-            raise NotCarried(NotResumed.ACCUMULATION_CHANGED())
         for name in saved["callbacks"]:
             if name not in callbacks:
                 controller.recovery.restart(NotResumed.LATE_CALLBACK(callback=name))
@@ -90,6 +90,7 @@ class TrainerRankState(RankState):
             trainer.accelerator.gather_for_metrics if saved["has_evaluated"] else self._first_gather
         )
         self._load_variables(saved["variables"], (self._place.load_state_dict, saved["place"]))
+        self._on_load()
 
     def _forwarded_methods(self) -> list[str]:
         """Return the model's methods that were copied to its DDP wrapper, as Sentence Transformers does in the first step."""

@@ -12,22 +12,27 @@ from collections.abc import Mapping
 from typing import Any, ClassVar, NamedTuple
 
 import torch
-from transformers.trainer_utils import has_length
 
 from distroml.errors import DistroMLError
+from distroml.model.layout.obstacles import NotResumed
 from distroml.runtime.script.inside import controller
+from distroml.runtime.script.inside.fronts.frameworks.shared.batching import Batching
 from distroml.runtime.script.inside.fronts.frameworks.shared.hooking import Call
+from distroml.runtime.script.inside.fronts.frameworks.shared.resizing import Move
 from distroml.runtime.script.inside.fronts.frameworks.shared.saves import unless_discarded
 from distroml.runtime.script.inside.fronts.frameworks.trainer import coverage, dry_steps, saves
 from distroml.runtime.script.inside.fronts.frameworks.trainer.history import SHARE_EVERY
+from distroml.runtime.script.inside.fronts.frameworks.trainer.sizing import NAMES, Sizing
 from distroml.runtime.script.inside.fronts.frameworks.trainer.state import TrainerRankState
 from distroml.runtime.script.inside.injected import callers
 from distroml.runtime.script.inside.patching import replaced
 from distroml.runtime.script.inside.probing import Need
+from distroml.runtime.script.inside.state import resizes
 from distroml.runtime.script.inside.state.edits import edit
 from distroml.runtime.script.inside.state.loaders.batches import Batches
 from distroml.runtime.script.inside.state.loaders.persistent import PersistentLoaders
 from distroml.runtime.script.inside.state.loaders.prepared import PreparedEpoch
+from distroml.runtime.script.inside.state.variables.carried import NotCarried
 from distroml.runtime.script.inside.state.variables.frames import Locals
 
 TRAINER = "transformers.trainer:Trainer"
@@ -56,6 +61,7 @@ class Position(NamedTuple):
     """The number of batches that the Trainer skipped when it resumed from a checkpoint."""
     checkpoint: str | None = None
     """The checkpoint being resumed, until the Trainer has read its RNG states during the first step."""
+    batching: Batching | None = None
 
 
 class Training:
@@ -81,9 +87,10 @@ class Training:
         self.trainer, self._persistent = trainer, persistent
         self.is_covered = True
         self._held = TrainerRankState(
-            trainer, controller.Accessors(self._save_loaders, self._load_loaders)
+            trainer, controller.Accessors(self._save_loaders, self._load_loaders), self._fit_state
         )
         self._goal = None if controller.is_rehearsing() else controller.recovery.resume_point()
+        self.sizing = Sizing(trainer, self._held.overrides)
         self._repeats_until = -1
         self._state: controller.Inventory | None = None
         self._epoch: PreparedEpoch | None = None
@@ -121,6 +128,7 @@ class Training:
             controller.recovery.step_boundary(self._goal.step, self._state, self._position)
             self._repeats_until, self._goal = self._goal.step + REPEATED_STEPS, None
             self._held.history.restore()
+            self._position = self._position._replace(batching=self.sizing.batching)
         # The Trainer keeps polling an exhausted stream, once for each step of the run.
         elif not self._epoch.has_ended:
             if is_first or step % SHARE_EVERY == 0:
@@ -156,6 +164,49 @@ class Training:
         if obstacle := alone or coverage.why_not_prepared(optimizer, loader):
             controller.fall_back(obstacle)
             self.is_covered = False
+        else:
+            self.sizing.adopt(loader)
+            self._move_goal(loader)
+
+    def _move_goal(self, loader: object) -> None:
+        """Find the snapshot's place among the batches of this start."""
+        if self._goal is None:
+            return
+        sizing = self.sizing
+        position = self._goal.position._replace(batching=sizing.batching)
+        if (resize := resizes.current) is not None:
+            move = Move(loader, sizing.length, (sizing.earlier, sizing.batching), NAMES)
+            taken = move.from_batch(position.taken)
+            # Before its first batch, a loader has no place of its own, and the Trainer must skip for it.
+            skipped = taken * (position.taken == position.skipped)
+            position = Position(position.epoch, taken, skipped, None, sizing.batching)
+            resize.taken = taken - skipped
+        self._goal = controller.move_goal(position)
+
+    def _count_epochs(self, names: Locals | None = None) -> None:
+        """Give the loop the epochs that it needs from the goal on, if earlier ones had another number of steps."""
+        if (goal := self._goal) and (extent := self.sizing.extent(goal.step, *goal.position[:2])):
+            self.trainer.state.num_train_epochs = extent.epochs
+            if names is not None:
+                names["num_train_epochs"] = extent.epochs
+
+    def _fit_state(self) -> None:
+        """Make the restored ``TrainerState`` describe this start's batches, if the ranks have ever changed."""
+        if edit.current is None or self._goal is None or not self.sizing.batching.is_resized:
+            return
+        state = self.trainer.state
+        state.train_batch_size = self.trainer.args.train_batch_size
+        if extent := self.sizing.extent(self._goal.step, *self._position[:2]):
+            state.max_steps, state.num_train_epochs = extent
+
+    def _changes_accumulation(self) -> bool:
+        """Return whether steps would begin at other batches than in the snapshot, without a resize that sees to it."""
+        earlier, now = self.sizing.earlier, self.sizing.batching
+        if resizes.current is not None:
+            return False
+        if earlier is not None and (earlier.is_adjusted or now.is_adjusted):
+            return earlier.used.accumulation != now.used.accumulation
+        return edit.holds_new("gradient_accumulation_steps")
 
     def _rehearse(self, model: torch.nn.Module) -> controller.ResumePoint:
         """Run the dry steps, and wait for the resume point. No callback has begun, so none has contacted its service."""
@@ -172,11 +223,14 @@ class Training:
 
     def _begin_epoch(self, names: Mapping[str, Any]) -> None:
         epoch, skipped = names["epoch"], names["steps_trained_in_current_epoch"]
-        self._loader, self._position, self._epoch = names["train_dataloader"], Position(epoch), None
+        self._loader, self._epoch = names["train_dataloader"], None
+        self._position = Position(epoch, batching=self.sizing.batching)
         if self._goal is not None:
             self._position = self._goal.position
         elif skipped and epoch == names["epochs_trained"]:
-            self._position = Position(epoch, skipped, skipped, str(names["resume_from_checkpoint"]))
+            self._position = self._position._replace(
+                taken=skipped, skipped=skipped, checkpoint=str(names["resume_from_checkpoint"])
+            )
 
     def _make_state(self) -> controller.Inventory:
         return self._held.state()
@@ -195,9 +249,11 @@ class Training:
 
     def _load_loaders(self, saved: dict[str, Any]) -> None:
         assert self._epoch is not None
-        if edit.current is not None and has_length(self._loader):
-            taken, count = self._position.taken, len(self._loader)
+        if self._changes_accumulation():
+            raise NotCarried(NotResumed.ACCUMULATION_CHANGED())
+        if edit.current is not None:
+            taken, count = self._position.taken, self.sizing.length or 0
             if taken >= count > 0:  # the Trainer would take that for the end of its training
                 raise DistroMLError(f"it is at batch {taken} of an epoch that now has only {count}")
         self._persistent.load_state_dict(saved["others"])
-        self._epoch.load_state_dict(saved["training"])
+        self._epoch.load_state_dict(saved["training"], controller.as_on_first_rank)
