@@ -466,7 +466,7 @@ def _batch_after(resizing: Resizing, before: int, after: int) -> tuple[str, str]
         change = f"a step has {samples:,} samples, and would have {samples * after // before:,}"
     return (
         f"; {change} unless the script divides its batch by the number of ranks",
-        f"if it does not, add --keep-batch-of {before}",
+        "" if keeper is BatchKeeper.NO_LOADER else f"if it does not, add --keep-batch-of {before}",
     )
 
 

@@ -57,6 +57,8 @@ class BatchKeeper(StrEnum):
 
     SCRIPT = ""
     """Nothing of DistroML's, so it stays only if the script divides its batch by the number of ranks."""
+    NO_LOADER = "no_loader"
+    """As ``SCRIPT``, and ``--keep-batch-of`` cannot help, since its steps read no loader."""
     ACCUMULATION = "accumulation"
     WIDTH = "width"
     """The loaders' batches are widened or narrowed, as ``--keep-batch-of`` asks."""

@@ -469,6 +469,11 @@ class Rank:
             return {}, False
         return self._watch.checks.looks.summed_replicas(parameters)
 
+    def show_inputs(self, listener: Callable[[object], None] | None) -> None:
+        """Pass the arguments of each forward pass of the training through DDP or FSDP2 to ``listener``."""
+        if self._watch is not None:
+            self._watch.checks.on_inputs = listener
+
     def first_bad_loss(self) -> int | None:
         """Return the step since which this rank's loss has not been finite, if there is one."""
         return None if self._watch is None else self._watch.first_bad_loss()

@@ -59,7 +59,6 @@ from distroml.runtime.script.inside.restore.rollback.verification.repeats import
 from distroml.runtime.script.inside.restore.rollback.verification.verifier import Verifier
 from distroml.runtime.script.inside.state import resizes
 from distroml.runtime.script.inside.state.capture import pickling
-from distroml.runtime.script.inside.state.resizes import samples
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 
 MAX_ATTEMPTS: Final = 2
@@ -409,8 +408,9 @@ class Training:
         edit = self._review.edit
         if label is not None:
             self._restore()
+            stored = self._stored_position()
             if self._files:
-                saved = self._stored_position()[1]
+                saved = stored[1]
                 if edit and edit.is_extra_rank:
                     saved = saved._replace(logs=[])
                 places = self._review.places() if self.is_from_store else None
@@ -419,7 +419,7 @@ class Training:
             log.rank().tell_drill("restored", "")
             self._review.apply(label.step)
             self._review.inherit()
-            self._resizer.loaded(label.step)
+            self._resizer.loaded(label.step, stored)
             self._close_review()
         elif self._files:
             self._files.begin_steps()
@@ -486,7 +486,7 @@ class Training:
     def count(self, completed: int) -> None:
         """Report a step without taking a snapshot."""
         if completed > self._step:
-            samples.end_step()
+            self._resizer.end_step()
         self._step = completed
         self._snapshots.copies.join()  # the step may have had no update
         self._reports.stepped(completed)

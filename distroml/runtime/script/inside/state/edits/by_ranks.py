@@ -32,15 +32,20 @@ def following(
     return {*filter(follows, keys)}
 
 
-def rates_among(
-    keys: Collection[Path], old: Settings, new: Settings, schedules: Collection[Path]
-) -> set[Path]:
-    """Return the changed settings that are an optimizer's or a scheduler's, have the same rates, or are named like one."""
-    owned = {
+def of_optimizers(keys: Collection[Path], schedules: Collection[Path]) -> set[Path]:
+    """Return the settings that belong to an optimizer, or to one of the schedulers at these paths."""
+    return {
         key
         for key in keys
         if str(key[0]).startswith("optimizer") or any(key[: len(at)] == at for at in schedules)
     }
+
+
+def rates_among(
+    keys: Collection[Path], old: Settings, new: Settings, schedules: Collection[Path]
+) -> set[Path]:
+    """Return the changed settings that are an optimizer's or a scheduler's, have the same rates, or are named like one."""
+    owned = of_optimizers(keys, schedules)
     rates = {(old[key], new[key]) for key in owned if type(new[key]) is float}
 
     def is_rate(key: Path) -> bool:
@@ -76,7 +81,12 @@ def _follows(old: Any, new: Any, ranks: tuple[int, int]) -> bool:
         return all(was == value or _follows(was, value, ranks) for was, value in pairs)
     if type(old) is type(new) is int:
         is_padded = abs(old - new) < max(ranks) and old % ranks[0] == new % ranks[1] == 0
-        return is_padded or (min(old, new) > 0 and any(is_scaled(old, new, r) for r in ratios))
+        is_place = 0 <= old <= ranks[0] and 0 <= new <= ranks[1]  # in a mesh, or its size
+        return (
+            is_padded
+            or is_place
+            or (min(old, new) > 0 and any(is_scaled(old, new, r) for r in ratios))
+        )
     if type(old) is type(new) is float:
         return any(math.isclose(new, old * factor) for r in ratios for factor in (r, math.sqrt(r)))
     return (old, new) == (str(ranks[0]), str(ranks[1]))

@@ -35,7 +35,7 @@ from distroml.runtime.script.inside.state.loaders.values import (
     without_unused_generators,
 )
 from distroml.runtime.script.inside.state.resizes import Resize, shares
-from distroml.runtime.script.inside.state.resizes.samples import Trail, extent_of, step_from
+from distroml.runtime.script.inside.state.resizes.samples import Trail, extent_of
 from distroml.runtime.script.inside.state.resizes.shares import Extent
 from distroml.runtime.training.state.values.variables.search import spelled
 
@@ -386,12 +386,13 @@ class Batches(ABC):
         if not has_begun:
             self._take_inputs(passes[number + 1].get(BEGIN, {}) | saved["inputs"], resize)
             return iter(()), []
-        trail = saved.get("trail", {"held": 0 if lost.has_ended else self.prefetched, "step": None})
+        trail = saved.get("trail", {"held": 0 if lost.has_ended else self.prefetched})
         count, held = saved.get("place") or (lost.count - trail["held"], self.prefetched)
         done = shares.consumed(count, share, old, new)
         if resize.taken is not None:
             done = resize.taken * max(1, self.prefetched)
-        first = ((trail["step"] and step_from(trail["step"]).batches) or (count, count))[0]
+        step = resize.step
+        first = min(count, step.batches[0]) if step and step.batches and step.extent == old else count  # fmt: skip
         moments = passes[lost.number]
         self._take_inputs(moments.get(ITER, {}), resize)
         before, wanted = self._read(with_containers=True), done + held * bool(lost.count)

@@ -17,7 +17,7 @@ from torch.utils.data import IterableDataset
 
 from distroml.runtime.script.inside.state.loaders.parts import parts_of
 from distroml.runtime.script.inside.state.resizes.shares import Extent
-from distroml.runtime.script.inside.state.resizes.verdicts import Samples, Step
+from distroml.runtime.script.inside.state.resizes.verdicts import MODEL, Samples, Step
 
 MAX_BATCHES: Final = 1024
 """The most batches of one step, with those that are fetched ahead, whose samples are kept."""
@@ -79,18 +79,21 @@ class Trail:
         if count > 0:
             self._take(count)
 
-    def take_again(self, count: int) -> Step:
-        """Take the last ``count`` consumed batches as the last step, after the source has gone to a saved position."""
-        for _ in range(len(self._batches) - self._held() - count):
-            self._batches.popleft()
-        self.step, self.streak = None, min(1, count)
-        return self._take(max(0, len(self._batches) - self._held()))
+    def take_again(self, first: int, end: int) -> Step | None:
+        """Take the batches from ``first`` to before ``end`` as the last step, after the source has gone to a saved position."""
+        oldest, consumed = self._count - len(self._batches), max(0, len(self._batches) - self._held())  # fmt: skip
+        batches = [self._batches.popleft() for _ in range(consumed)]
+        self.step, self.streak = None, 0
+        if oldest <= first < end <= oldest + consumed:
+            samples = Samples.joined(batches[first - oldest : end - oldest])
+            self.step, self.streak = self._step(samples, (first, end), samples.size), 1
+            self.step = self.step._replace(age=int(end < oldest + consumed))
+        return self.step
 
     def state_dict(self) -> dict[str, Any]:
         """Return what a new process needs of it, in types that any later release can read."""
         waiting = [tuple(batch) for batch in self._batches]
-        step = self.step and stored(self.step)
-        return {"extent": tuple(self.extent), "held": self._held(), "step": step, "streak": self.streak, "waiting": waiting, "count": self._count, "marks": self.marks}  # fmt: skip
+        return {"extent": tuple(self.extent), "held": self._held(), "waiting": waiting, "count": self._count, "marks": self.marks}  # fmt: skip
 
     def load_state_dict(self, saved: dict[str, Any] | None) -> None:
         """Go on from a ``state_dict``, or forget everything for None."""
@@ -98,17 +101,31 @@ class Trail:
         self.step, self.streak = None, 0
         if saved is not None:
             self._batches.extend(Samples(*batch) for batch in saved["waiting"])
-            self.step, self.streak = saved["step"] and step_from(saved["step"]), saved["streak"]
             self._count, self.marks = saved["count"], saved["marks"]
 
-    def _take(self, count: int) -> Step:
+    def _take(self, count: int) -> None:
         samples = Samples.joined([self._batches.popleft() for _ in range(count)])
-        extent, end = self.extent, self._count - len(self._batches)
-        is_inside = count <= end and end != extent.length
-        usual = samples.size if is_inside or self.step is None else self.step.usual_size
-        size = _length_of(getattr(self._loader(), "dataset", None))
-        self.step = Step(samples, (end - count, end) if is_inside else None, usual, extent, size, self.line)  # fmt: skip
-        return self.step
+        last, end = self.step, self._count - len(self._batches)
+        if count <= end and end != self.extent.length:
+            self.step = self._step(samples, (end - count, end), samples.size)
+        elif last and last.is_usual and last.batches and last.batches[1] == end - count:
+            self.step = last._replace(age=1)
+        else:
+            self.step = self._step(samples, None, last.usual_size if last else samples.size)
+
+    def _step(self, samples: Samples, batches: tuple[int, int] | None, usual_size: int) -> Step:
+        dataset_size = _length_of(getattr(self._loader(), "dataset", None))
+        return Step(samples, batches, usual_size, self.extent, dataset_size, self.line)
+
+
+class ModelInputs(Trail):
+    """The samples that go into the model, for a loop that gets them in its own way. They cannot be read again."""
+
+    def __init__(self) -> None:
+        super().__init__(lambda: None, line=MODEL)
+
+    def note(self, arguments: object) -> None:
+        self.add(self._count + 1, arguments)
 
 
 def end_step() -> None:
@@ -117,11 +134,22 @@ def end_step() -> None:
         trail.end_step()
 
 
+def forget_steps(but: Trail | None = None) -> None:
+    """Forget what the sources have given on their way to a snapshot, which belongs to no step."""
+    for trail in list(_trails.values()):
+        if trail is not but:
+            trail.take_again(0, 0)
+
+
 def main_trail() -> Trail | None:
     """Return the source that most steps in a row have read, up to the last. An evaluation's is read only now and then."""
     read = [trail for trail in list(_trails.values()) if trail.streak and trail.step]
+    return max(read, key=_precedence, default=None)
+
+
+def _precedence(trail: Trail) -> tuple[bool, bool, int]:
     # A loader that an epoch makes anew has a short streak, but is in the middle of its pass.
-    return max(read, key=lambda trail: (bool(trail.step and trail.step.batches), trail.streak), default=None)  # fmt: skip
+    return trail.line != MODEL, bool(trail.step and trail.step.is_usual), trail.streak
 
 
 def stored(step: Step) -> tuple[Any, ...]:

@@ -11,6 +11,8 @@ from distroml.common.text.quantities import counted, first_of
 from distroml.runtime.script.inside.state.resizes.shares import Extent
 
 MAX_NAMED: Final = 5
+MODEL: Final = -1
+"""Stands for the inputs of the model, which count if a loop gets its samples in its own way."""
 MORE_COPIES: Final = 1.25
 """The factor by which more ranks than before must have each sample, since some datasets have equal rows."""
 
@@ -44,7 +46,13 @@ class Step(NamedTuple):
     extent: Extent
     dataset_size: int | None
     line: int = 0
-    """The line of the marked iterable, if that reads no loader."""
+    """0 for a loader, and else the line of the marked iterable, or ``MODEL``."""
+    age: int = 0
+    """1 if it stands for the step after it, which has ended an epoch, and so has padding that depends on the ranks."""
+
+    @property
+    def is_usual(self) -> bool:
+        return self.batches is not None and not self.age
 
 
 class Comparison(NamedTuple):
@@ -78,7 +86,7 @@ def verdict(found: Comparison, step: int, ranks: tuple[int, int], kept_by: str) 
     """
     head = f"on {counted(ranks[1], 'rank')}"
     if not (found.old and found.new):
-        why = "its steps read no loader" if found.old or not found.new else "the state has no record of them"  # fmt: skip
+        why = "none were seen in its steps" if found.old or not found.new else "the state has no record of them"  # fmt: skip
         return (
             f"{head}, the samples could not be compared, since {why}. Unless the script divides its batch by the number of "
             f"ranks, the global batch is {Fraction(ranks[1], ranks[0])} of what it was"
@@ -92,12 +100,13 @@ def verdict(found: Comparison, step: int, ranks: tuple[int, int], kept_by: str) 
         )
     how = f" ({kept_by})" if kept_by else ""
     if before != now:
-        return f"{head}, {_other_batch(found, step, before, now, is_same)}{how}. {_schedule(step, ranks[0], kept_by)}"
+        return f"{head}, {_other_batch(found, step, before, now, is_same)}{how}. {_schedule(found, step, ranks[0], kept_by)}"
     if is_same is None:
         return (
             f"{head}, each step has {now:,} samples as before{how}. Whether they are the same could not be checked, since "
-            + ("the state is from the end of an epoch" if not found.reread else "the batches have no rows to compare")
-        )  # fmt: skip
+            + _why_unchecked(found)
+        )
+    step -= found.old[0].age
     if is_same:
         return f"{head}, each step has the same {now:,} samples as before{how}; step {step} was read again and compared"
     return (
@@ -115,6 +124,16 @@ def own_variables(names: Collection[str], old_ranks: int) -> str:
     )
 
 
+def _why_unchecked(found: Comparison) -> str:
+    if found.reread:
+        return "the batches have no rows to compare"
+    if found.old[0].line == MODEL:
+        return "its steps read no loader"
+    if all(step.batches for step in found.old):
+        return "the last step could not be read again"
+    return "the state is from the border of two epochs"
+
+
 def _other_batch(found: Comparison, step: int, before: int, now: int, is_same: bool | None) -> str:
     change = f"the global batch {'falls' if now < before else 'rises'} from {before:,} to {now:,} samples"
     if found.repeated:
@@ -128,12 +147,13 @@ def _other_batch(found: Comparison, step: int, before: int, now: int, is_same: b
     return f"{change}, and the rest of this epoch may repeat some samples and leave out others"
 
 
-def _schedule(step: int, old_ranks: int, kept_by: str) -> str:
+def _schedule(found: Comparison, step: int, old_ranks: int, kept_by: str) -> str:
     if kept_by:
         return "The rates and the schedule stay the state's"
+    advice = "divide it by the number of ranks" if found.new[0].line else f"add --keep-batch-of {old_ranks}"  # fmt: skip
     return (
         f"An epoch now has another number of steps, the count goes on from {step}, and the schedule is the one that the "
-        f"script makes for these ranks. To keep the batch, add --keep-batch-of {old_ranks}"
+        f"script makes for these ranks. To keep the batch, {advice}"
     )
 
 

@@ -297,7 +297,7 @@ class Variables:
                 * (not log.rank().has_undo_log),
             ),
             (
-                restoration.differing,
+                () if resizes.current else restoration.differing,
                 "the new process keeps its own {}, where the lost one had other values",
             ),
             (left_out, "the changed script has no place for the state's {}"),

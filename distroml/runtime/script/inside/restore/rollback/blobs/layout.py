@@ -38,6 +38,13 @@ class Layout(NamedTuple):
     tensors: dict[Role, tuple[int, Sharding | None]]
     """The number of each among the snapshot's tensors, and its sharding."""
 
+    @property
+    def has_several_cuts(self) -> bool:
+        """Whether its tensors are sharded in more than one way, as by FSDP2 with tensor parallelism."""
+        placements = {sharding[1] for _, sharding in self.tensors.values() if sharding}
+        cuts = (sum(not placement.is_replicate() for placement in each) for each in placements)
+        return len(self.meshes) > 1 or max(cuts, default=0) > 1
+
     def stored(self) -> tuple[Any, ...]:
         """Return it in types that any later release can read, with each sharding once."""
         shardings: dict[Sharding | None, int] = {}

@@ -19,7 +19,7 @@ from distroml.runtime.script.inside.state import resizes
 from distroml.runtime.script.inside.state.capture import pickling
 from distroml.runtime.script.inside.state.capture.randomness import Randomness
 from distroml.runtime.script.inside.state.resizes import samples
-from distroml.runtime.script.inside.state.resizes.verdicts import Step
+from distroml.runtime.script.inside.state.resizes.verdicts import MODEL, Step
 
 _NAMES, _WEIGHTS, _OPTIMIZERS = "the names of their parameters", "their weights", "their optimizer's state"  # fmt: skip
 
@@ -49,22 +49,36 @@ class Survey(NamedTuple):
     obstacle: Obstacle | None
 
 
-def describe(layout: Layout, seed: int, obstacle: Obstacle | None) -> dict[str, Any]:
-    """Return this rank's description at a step boundary, once its variables have been scanned."""
+def describe(
+    layout: Layout, step: Step | None, seed: int, obstacle: Obstacle | None
+) -> dict[str, Any]:
+    """Return this rank's description at a step boundary, once its variables have been scanned.
+
+    Args:
+        step: the last step, if another process has made it.
+    """
     trail, states = samples.main_trail(), Randomness({}).state_dict()
     marks: dict[Any, int] = {name: zlib.crc32(pickling.contents_of(states[name]) or b"") for name in states}  # fmt: skip
     marks |= {path: mark for path, (mark, _) in resizes.variables.items()}
     if name := resizes.sharded_variable:
         problem = "is a sharded DTensor outside of the models and optimizers"
         obstacle = obstacle or NotResized.UNKNOWN_PLACES(tensor=f"'{name}'", problem=problem)
+    step = step or (trail.step if trail else None)
+    if step and step.line == MODEL and not step.samples.contents and layout.has_several_cuts:
+        step = None  # with tensor parallelism, nothing shows which ranks have the same inputs on their GPUs
     return {
         "layout": layout.stored(),
-        "step": trail and trail.step and samples.stored(trail.step),
+        "step": step and samples.stored(step),
         "marks": marks | (trail.marks if trail else {}),
         "trained": [path for path, (_, is_trained) in resizes.variables.items() if is_trained],
         "seed": seed,
         "obstacle": obstacle and (obstacle.reason, obstacle.advice, obstacle.code),
     }
+
+
+def step_in(position: tuple[Any, ...]) -> Step | None:
+    """Return the last step that the stored position of a snapshot describes, if any."""
+    return samples.step_from(step) if len(position) > 3 and (step := position[3]["step"]) else None
 
 
 def description_in(outline: Outline) -> Description:
@@ -74,7 +88,7 @@ def description_in(outline: Outline) -> Description:
         stored = position[3]
         return Description(
             Layout.of_stored(stored["layout"]),
-            stored["step"] and samples.step_from(stored["step"]),
+            step_in(position),
             stored["marks"],
             frozenset(stored["trained"]),
             stored["seed"],

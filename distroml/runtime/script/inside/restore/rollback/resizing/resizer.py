@@ -52,16 +52,27 @@ class Resizer:
         """The move of the selected snapshot, until it is loaded."""
         self._pending: tuple[Resize, Comparison, int] | None = None
         """The change whose verdict waits for a step, with what has been found so far, and the step of its snapshot."""
+        self._loaded_step: Step | None = None
+        """The last step of the loaded snapshot, until another is made."""
         self._next_assessed = 1
+        self._inputs = samples.ModelInputs() if resizes.is_possible() else None
+        self._follow_inputs()
         _own_seed()
 
     # --- for snapshots ---
+
+    def end_step(self) -> None:
+        """Take the samples since the last call as those of a step."""
+        if self._inputs is not None:
+            samples.end_step()
+            self._loaded_step = None
+            self._follow_inputs()
 
     def describer(self, state: State) -> Callable[[Layout], dict[str, Any]] | None:
         """Return the function that describes a snapshot, if other ranks may ever load it."""
         if not resizes.is_possible():
             return None
-        return lambda layout: descriptions.describe(layout, _own_seed(), self._why_not(state))
+        return lambda layout: descriptions.describe(layout, self._loaded_step, _own_seed(), self._why_not(state))  # fmt: skip
 
     def assess(self, snapshot_count: int) -> None:
         """Tell the worker whether other ranks could go on from the snapshot that was just taken, if that is due."""
@@ -75,7 +86,7 @@ class Resizer:
         digest, find = self._snapshots.blobs()
         own = descriptions.survey_of(self._peers.rank, decoded(find(digest)))
         survey = self._peers.agree(own, descriptions.merged)
-        self._tell(survey.obstacle, verdicts.global_batch([*survey.steps.values()]))
+        self._tell(survey.obstacle, [*survey.steps.values()])
 
     # --- in a start with other ranks ---
 
@@ -97,15 +108,20 @@ class Resizer:
                 is_divided=verdicts.is_divided(steps, old_ranks),
                 differing={key for key, mark in survey.marks.items() if mark is None},
                 is_seeded_alike=description.seed == _own_seed(),
-                kept_by=widening.clause(),
+                kept_by="" if any(step.line for step in steps) else widening.clause(),
             ),
         )
         return None
 
-    def loaded(self, step: int) -> None:
-        """Compare the step that the loaders have read again, and name the variables that could not be divided."""
+    def loaded(self, step: int, position: tuple[Any, ...]) -> None:
+        """Take note that the snapshot with this stored position has been loaded.
+
+        If it is of other ranks, compare the step that was read again, and name the variables that could not be divided.
+        """
         move, resize = self.move, resizes.current
         if move is None or resize is None:
+            samples.forget_steps()
+            self._loaded_step = descriptions.step_in(position)
             return
         survey, (own, again) = move.survey, _read_again(resize)
         reread, repeated = self._gathered(own), self._peers.agree(again, max)
@@ -130,12 +146,16 @@ class Resizer:
             return
         (resize, found, step), trail = self._pending, samples.main_trail()
         new = self._gathered(trail.step if trail else None)
-        if any(own.batches is None for own in new) and completed < step + MAX_STEPS_TO_VERDICT:
+        if not all(own.is_usual for own in new) and completed < step + MAX_STEPS_TO_VERDICT:
             return
         self._pending, ranks = None, (resize.old_ranks, resize.new_ranks)
         self._say(verdicts.verdict(found._replace(new=new), step, ranks, resize.kept_by))
         if resizes.is_allowed():
-            self._tell(None, verdicts.global_batch(new))
+            self._tell(None, new)
+
+    def _follow_inputs(self) -> None:
+        if (inputs := self._inputs) is not None:
+            log.rank().show_inputs(inputs.note if samples.main_trail() in (None, inputs) else None)
 
     def _gathered(self, own: Step | None) -> list[Step]:
         steps = self._peers.agree({self._peers.rank: own} if own else {}, union)
@@ -146,21 +166,22 @@ class Resizer:
             return NotResized.FLAT_SHARDS(library=library)
         return self.obstacle or (None if log.rank().sources else NotResized.NO_SETTINGS())
 
-    def _tell(self, obstacle: Obstacle | None, global_batch: int) -> None:
-        log.rank().tell("Resizable", obstacle and log.for_pipe(obstacle), global_batch, self.keeper)
+    def _tell(self, obstacle: Obstacle | None, steps: list[Step]) -> None:
+        keeper = "no_loader" if any(step.line for step in steps) else self.keeper
+        batch = verdicts.global_batch(steps)
+        log.rank().tell("Resizable", obstacle and log.for_pipe(obstacle), batch, keeper)
 
 
 def _read_again(resize: Resize) -> tuple[Step | None, Fraction]:
     """Return the old ranks' last step in this rank's batches, and how many steps' worth of samples come again."""
     old = resize.step
     moved = [(trail, share) for trail, extent, share in resize.moved if old and extent == old.extent]  # fmt: skip
-    for trail, *_ in resize.moved:
-        if not (moved and old and old.batches and trail is moved[0][0]):
-            trail.take_again(0)
     if not (moved and old and old.batches):
+        samples.forget_steps()
         return None, Fraction(0)
-    (trail, share), (first, end) = moved[0], old.batches
-    done = trail.consumed
-    step = trail.take_again(max(0, done - int(first * share)))
-    is_aligned = (first * share).denominator == 1
-    return step if is_aligned else None, max(Fraction(0), (end - done / share) / (end - first))
+    trail, share = moved[0]
+    samples.forget_steps(but=trail)
+    first, end = (count * share for count in old.batches)
+    again = max(Fraction(0), (end - trail.consumed) / (end - first))
+    step = trail.take_again(int(first), int(end))
+    return step if first.denominator == end.denominator == 1 else None, again

@@ -58,6 +58,8 @@ class Checks:
         self._torch, self._watch, self._tell, self._is_training = torch, watch, tell, is_training
         self._is_compiling = torch.compiler.is_compiling
         self.looks = Looks(torch, tell, own_step, watch.act)
+        self.on_inputs: Callable[[object], None] | None = None
+        """Gets the arguments of each forward pass of the training through DDP or FSDP2."""
         self._forget()
 
     def _forget(self) -> None:
@@ -127,17 +129,31 @@ class Checks:
         if (name := "_build_debug_param_to_name_mapping") in vars(ddp):
             tap = Tap(ddp, name, add, lambda: True, self._is_compiling)
             WATCH.replace(ddp, name, tap, OBSERVES)
+
+        def note(wrapper: Any, arguments: Any) -> None:
+            if looks.wants_passes:
+                looks.note_pass_of_ddp(wrapper, arguments)
+            self._show_inputs(arguments)
+
         if REPLICAS.is_on or BATCHES.is_on:
-            self._tap(WATCH, ddp, "_pre_forward", looks.note_pass_of_ddp, self._wants_passes)
+            self._tap(WATCH, ddp, "_pre_forward", note, self._wants_passes)
 
     def _hook_fsdp(self, module: Any) -> None:
         def note(state: Any, arguments: Any) -> None:
-            self.looks.note_pass_of_fsdp(state, arguments[0][1:])  # the first is the module
+            inputs = arguments[0][1:]  # the first is the module
+            if self.looks.wants_passes:
+                self.looks.note_pass_of_fsdp(state, inputs)
+            if state._state_ctx.iter_forward_root is None:
+                self._show_inputs(inputs)
 
         self._tap(BATCHES, module.FSDPState, "_root_pre_forward", note, self._wants_passes)
 
     def _wants_passes(self) -> bool:
-        return self.looks.wants_passes
+        return self.looks.wants_passes or self.on_inputs is not None
+
+    def _show_inputs(self, arguments: object) -> None:
+        if self.on_inputs is not None and self._torch.is_grad_enabled():
+            self.on_inputs(arguments)
 
     def _hook_sampler(self, module: Any) -> None:
         kind = module.DistributedSampler

@@ -209,6 +209,10 @@ class Review:
             elif alike := [model for model in free if model[1] == checksum]:
                 free.remove(alike[0])
                 models[name] = self._modules[alike[0][0]]
+        missing = [name for name in old if name not in models]
+        if resizes.current and len(missing) == len(free) == 1:  # one rank alone may have no wrapper
+            models[missing[0]] = self._modules[free[0][0]]
+            return {name: models[name] for name in old}
         return models
 
     # --- after it is loaded ---
@@ -371,10 +375,12 @@ class Review:
         assert resizes.current is not None
         ranks = resizes.current.old_ranks, resizes.current.new_ranks
         derived = by_ranks.following(found.changed, found.before, found.now, ranks) if is_edited else found.changed  # fmt: skip
-        self._kept_rates = by_ranks.rates_among(derived, found.before, found.now, self._schedules)
-        found.changed = found.changed - self._kept_rates
-        found.unsteady |= self._everywhere(self._kept_rates)
-        if not is_edited:
+        kept = by_ranks.rates_among(derived, found.before, found.now, self._schedules)
+        if by_ranks.of_optimizers(found.changed - derived, self._schedules):
+            kept = set()  # the user has chosen another rate or schedule for these ranks
+        self._kept_rates, found.changed = kept, found.changed - kept
+        found.unsteady |= (kept := self._everywhere(kept))
+        if kept or not is_edited:  # or an edit may have changed their functions
             self._schedules = {}
 
     def _late_changes(self) -> set[Path]:
