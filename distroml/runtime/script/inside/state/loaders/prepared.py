@@ -87,7 +87,8 @@ class PreparedEpoch:
             return
         self._loader.skip_batches = 0  # they are among the batches that are read again
         if self._dispatches and resizes.current is not None:
-            self._move_dispatcher(state["batches"], *state["dispatch"][:2], as_on_first_rank)
+            first, info, _ = state["dispatch"]
+            self._move_dispatcher(state["batches"], first, info, as_on_first_rank)
             return
         if self._dispatches:
             self._resume_dispatcher(state["batches"], *state["dispatch"])

@@ -78,7 +78,7 @@ def _nearest(asked: Split, goal: int, may_narrow: bool) -> Split:
         for batch in range(asked.batch, 0 if may_narrow else asked.batch - 1, -1)
     ]
     least = min(abs(split.total - goal) for split in splits)
-    allowed = least and max(least, goal * TOLERANCE)
+    allowed = max(least, int(goal * TOLERANCE)) if least else 0
     return next(split for split in splits if abs(split.total - goal) <= allowed)
 
 

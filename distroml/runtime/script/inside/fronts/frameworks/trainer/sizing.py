@@ -46,7 +46,7 @@ class Sizing:
         sampler = loader
         for _ in range(MAX_WRAPPERS):
             sampler = getattr(sampler, "batch_sampler", sampler)
-        sampler = getattr(sampler, "sampler", None)
+        sampler = getattr(sampler, "sampler", sampler)
         if (
             type(sampler) is LengthGroupedSampler
             and sampler.batch_size == used.batch * used.accumulation
