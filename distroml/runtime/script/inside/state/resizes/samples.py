@@ -43,7 +43,9 @@ class Trail:
     """
 
     def __init__(self, loader: Callable[[], Any], held: Callable[[], int] = int, line: int = 0) -> None:  # fmt: skip
-        self._loader, self._held, self.line = loader, held, line
+        self._loader, self._prefetched, self.line = loader, held, line
+        self.returned = 0
+        """The number of batches that a replay has taken too many, and that wait for the script."""
         self._batches: deque[Samples] = deque(maxlen=MAX_BATCHES)
         """The batches that no finished step has consumed."""
         self._count = 0
@@ -102,6 +104,9 @@ class Trail:
         if saved is not None:
             self._batches.extend(Samples(*batch) for batch in saved["waiting"])
             self._count, self.marks = saved["count"], saved["marks"]
+
+    def _held(self) -> int:
+        return self._prefetched() + self.returned
 
     def _take(self, count: int) -> None:
         samples = Samples.joined([self._batches.popleft() for _ in range(count)])

@@ -73,6 +73,8 @@ class Cursor:
         """How many items stand for one of the lost process, during a replay whose loader has other batches."""
         self._trail: Trail | None = None
         """The samples of its latest items, if it reads no loader, and another number of ranks may have to find them."""
+        self._returned: Any = END
+        """The first item, if a replay has taken it only to find that it is yet to come."""
 
     @property
     def name(self) -> str:
@@ -131,6 +133,7 @@ class Cursor:
         self.has_ended, self._is_used = False, True
         if self.can_go_back:
             self._iterator = self._iterator if self._is_over_numbers else None
+            self._release_returned()
             self.count, self._sources, self._draws, self._numbers = 0, {}, {}, None
 
     def is_condition(self, place: Place) -> bool:
@@ -150,6 +153,9 @@ class Cursor:
 
     def fetch(self, *, is_checked: bool = False) -> Any:
         """Return the next item, or ``END``. Take its checksum if it ``is_checked``."""
+        if self._returned is not END:
+            self.count = 1
+            return self._release_returned()
         began_s = time.monotonic()
         if self._iterator is None:
             self._find_generators()
@@ -203,8 +209,11 @@ class Cursor:
         self._take_over(place)
         self.count = count
 
-    def replay(self, place: Place) -> tuple[Any, bool]:
+    def replay(self, place: Place, *, is_in_round: bool = False) -> tuple[Any, bool]:
         """Pull the iterable forward to ``place``. This changes the states of the random generators.
+
+        Args:
+            is_in_round: whether the script gets the last item again, as in an outer loop.
 
         Returns:
             The last item, and whether it has ended too early or has another checksum than in the lost process.
@@ -238,9 +247,10 @@ class Cursor:
         for source in self._sources.values():
             source.end_replay()
         if self._share is not None:
+            is_too_far = self.count == 1 and not is_in_round and self._leads_to_start(place)
             self._share, draws = None, {0: place.draws.get(0, {})}
             self._take_over(place._replace(taken=self.count, checksum=None, draws=draws))
-            return item, False
+            return (self._give_back(item) if is_too_far else item), False
         differs = self.has_ended or (
             item is not END and place.checksum not in (None, checksums.extend(0, item))
         )
@@ -264,6 +274,29 @@ class Cursor:
         if first is not None and first.has_arrived is not None:
             return first.has_arrived
         return self.count >= int(place.taken * (self._share or 1))
+
+    def _leads_to_start(self, place: Place) -> bool:
+        """Return whether ``place`` lies within the first item of these ranks, which only taking that item shows."""
+        first = next(iter(self._sources.values()), None)
+        if first is not None and place.sources and place.sources[0].reached is not None:
+            return first.leads_to_start
+        return not int(place.taken * (self._share or 1))
+
+    def _give_back(self, item: Any) -> object:
+        """Make the first item the next one again, and return ``END``, since no item is consumed."""
+        self.count, self._returned = 0, item
+        for trail in self._trails():
+            trail.returned = trail.consumed
+        return END
+
+    def _release_returned(self) -> Any:
+        item, self._returned = self._returned, END
+        for trail in self._trails():
+            trail.returned = 0
+        return item
+
+    def _trails(self) -> list[Trail]:
+        return [*filter(None, (self._trail, *(tracker.trail for tracker in self.trackers)))]
 
     def _line_up(self, place: Place, resize: Resize) -> Place:
         """Find the share of an iterable that reads no loader, and return the place without draws that belong to other items."""

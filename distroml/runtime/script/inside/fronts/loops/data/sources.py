@@ -89,6 +89,8 @@ class Source:
         self._saved: SavedSource | None = None
         self._goal: tuple[int, int] | None = None
         """The number of finished passes, and of batches of the next, to which a replay on other ranks leads."""
+        self.leads_to_start = False
+        """Whether that is before the loop's first item, since the old ranks had less than one of the new batches."""
         self._must_skip = False
         """Whether the opening is that of other ranks, so that no restart can read the batches again from there."""
         self._is_placed = False
@@ -187,6 +189,9 @@ class Source:
         now = saved.now and saved.now | {"length": saved.length, "place": saved.reached}
         if saved.reached is not None:
             self._goal = len(saved.earlier), scaled(saved.reached[0]) + saved.reached[1]
+            self.leads_to_start = not saved.earlier and scaled(saved.reached[0]) <= scaled(
+                saved.offset
+            )
         self.replay(
             saved._replace(
                 opening=pickling.dumps(opening),

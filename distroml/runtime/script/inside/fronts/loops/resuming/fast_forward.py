@@ -94,7 +94,7 @@ class FastForward:
             item, differs = loop.cursor.fetch(is_checked=loop.is_epochs), False
         else:
             self._rewind_counter(loop, objects)
-            item, differs = self._replay(loop, saved.place)
+            item, differs = self._replay(loop, saved.place, is_in_round=True)
         if saved.top is not None:
             # A new process has the variables of the first round already.
             has_them = saved.place.taken == 1 and not objects.variables.is_used
@@ -174,11 +174,11 @@ class FastForward:
         objects.variables.go_back_to(self.goal.start)
         return own
 
-    def _replay(self, loop: Loop, place: Place) -> tuple[Any, bool]:
+    def _replay(self, loop: Loop, place: Place, *, is_in_round: bool = False) -> tuple[Any, bool]:
         """Call ``Cursor.replay``. Other items than in the lost process are only reported."""
         cursor, verifier = loop.cursor, self._training.verifier
         with _muted(), verifier.checking_loaders(is_marked=True):
-            item, differs = cursor.replay(place)
+            item, differs = cursor.replay(place, is_in_round=is_in_round)
         if differs:
             verifier.differs(
                 NotResumed.OTHER_ITEM(

@@ -2,13 +2,16 @@
 
 import itertools
 import random
+from unittest import mock
 
 import pytest
 import torch
-from torch.utils.data import DataLoader, Dataset
+from torch.utils._pytree import tree_leaves
+from torch.utils.data import DataLoader, Dataset, DistributedSampler
 
 from distroml.runtime.script.inside.fronts.loops.data import cursor, passes
 from distroml.runtime.script.inside.fronts.loops.data.cursor import END, Cursor
+from distroml.runtime.script.inside.state import resizes
 from distroml.runtime.script.inside.state.capture import pickling
 from distroml.runtime.script.inside.state.capture.randomness import Randomness
 from distroml.runtime.script.inside.state.loaders import tracking
@@ -118,3 +121,25 @@ def test_a_used_cursor_goes_back_only_if_its_iterable_can_begin_again(wrapper):
         current.replay(pickling.loads(place))
         Randomness({}).load_state_dict(generators)
         assert steps(current) == expected[5:]
+
+
+@pytest.mark.parametrize("wrapper", ["none", "enumerate", "prefetcher"])
+@pytest.mark.parametrize(("taken", "kept"), [(1, 0), (2, 0), (3, 1), (7, 2)])
+def test_more_ranks_leave_out_no_batch_at_the_start_of_an_epoch(wrapper, taken, kept, monkeypatch):
+    def on(ranks):
+        sampler = DistributedSampler(Noisy(), ranks, rank=0)
+        return Cursor(WRAPPERS[wrapper][0](DataLoader(Noisy(), sampler=sampler)), line=1)
+
+    def numbers(over):
+        return [int(tree_leaves(item)[-1]) for item in iter(over.fetch, END)]
+
+    monkeypatch.setattr(resizes, "is_possible", lambda: True)
+    monkeypatch.setattr(torch, "rand", torch.zeros)
+    expected, old, new = numbers(on(3)), on(1), on(3)
+    steps(old, taken)
+    place = old.place()
+    with mock.patch.object(resizes, "current", resizes.Resize(1, 3)):
+        new.replay(place)
+    assert new.count == kept
+    assert kept or new.trackers[0].trail.consumed == 0
+    assert numbers(new) == expected[kept:]
