@@ -163,6 +163,16 @@ def observe_resizes(obstacle: Obstacle | None = None) -> None:
         resuming.declare_resizes(recovery.training)
 
 
+def observe_tallies(read: Callable[[], tuple[float, ...]]) -> None:
+    """Have snapshots keep what each rank adds up for a later sum over all ranks. ``tuple`` ends that."""
+    resuming.tallies = read
+
+
+def old_sums() -> tuple[float, ...]:
+    """Return the sums of the old ranks' tallies while their snapshot is loaded by another number, if it has any."""
+    return resuming.old_sums
+
+
 def run_loop(
     first: Callable[[], T], again: Callable[[ResumePoint], T], obstacle: Obstacle | None = None
 ) -> T:
@@ -251,7 +261,7 @@ def expected_position() -> Any:
     """Return the position of the ``resume_point``, or None. A rehearsal gets an earlier one of the same ranks."""
     recording = session.recording or replay_if_rehearsing()
     if recording is not None:
-        return getattr(recording, "position", None)
+        return recording.position
     point = recovery.resume_point()
     return None if point is None else point.position
 

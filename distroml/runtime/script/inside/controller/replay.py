@@ -10,7 +10,7 @@ from distroml.model.jobs.evidence.sentences import GIVES_WAY
 from distroml.model.layout.obstacles import NoSnapshot, NotResumed, Obstacle
 from distroml.runtime.script.inside import log
 from distroml.runtime.script.inside.controller import resuming, saved_state
-from distroml.runtime.script.inside.controller.resuming import OwnSave, Place
+from distroml.runtime.script.inside.controller.resuming import OwnSave
 from distroml.runtime.script.inside.controller.saved_state import QuietReports, SnapshotsInReplay
 from distroml.runtime.script.inside.restore.replay.collectives.operation import Kind
 from distroml.runtime.script.inside.restore.replay.loop import Loop, ResumePoint
@@ -191,8 +191,8 @@ class ReplayWithSnapshots:
                 training.take_over()
                 training.resume(step)
 
-    def _place(self, position: Any) -> tuple[Any, ...]:
-        return tuple(Place(0, position, self._decisions))
+    def _place(self, position: Any) -> object:
+        return resuming.place_of(0, position, self._decisions)
 
     def _stop(self, obstacle: Obstacle | None) -> None:
         """Make all ranks take no more snapshots, as after a fallback, which ends the frameworks' reports of steps."""

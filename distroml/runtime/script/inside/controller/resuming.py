@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 from distroml.model.layout.obstacles import NotResumed, Obstacle
 from distroml.runtime.script.inside.restore.rollback.blobs.tensors import State
 from distroml.runtime.script.inside.restore.rollback.training import Training
+from distroml.runtime.script.inside.state import resizes
 from distroml.runtime.script.inside.state.edits import schedules
 from distroml.runtime.script.inside.state.inventory import Inventory
 from distroml.runtime.script.inside.state.variables.changes import Changes
@@ -21,6 +22,10 @@ may_be_marked = False
 keeps_batch = False
 """Whether its front would keep the global batch on another number of ranks."""
 why_not_resized: Obstacle | None = None
+tallies: Callable[[], tuple[float, ...]] = tuple
+"""Returns what this rank has added up for a later sum over all ranks, such as the losses since the last log."""
+old_sums: tuple[float, ...] = ()
+"""The sums of those over the ranks of the selected snapshot, if it is of another number."""
 
 
 class Place(NamedTuple):
@@ -31,6 +36,14 @@ class Place(NamedTuple):
     position: Any
     decisions: list[bytes]
     """The results of ``controller.recovery.decide`` before the first step, such as the folder for logs."""
+    tallies: tuple[float, ...] = ()
+
+
+def place_of(boundary: int, position: Any, decisions: list[bytes]) -> Callable[[], tuple[Any, ...]]:
+    """Return a function for the position of a snapshot, since reading the tallies may wait for a device."""
+    return lambda: tuple(
+        Place(boundary, position, decisions, tallies() if resizes.is_possible() else ())
+    )
 
 
 def state_of(
@@ -55,6 +68,7 @@ def recover(training: Training, own_save: OwnSave) -> Place | None:
 
     If a marked loop has taken the snapshot and may follow, the training is closed.
     """
+    global old_sums
     training.verifier.watch_loaders()
     declare_resizes(training)
     may_lag = training.keeps_state or training.may_resize
@@ -67,8 +81,16 @@ def recover(training: Training, own_save: OwnSave) -> Place | None:
         else:
             training.drop(NotResumed.ANOTHER_LOOP(step=training.label.step))
         return None
-    place = Place(*training.position())
+    place, old_sums = Place(*training.position()), ()
+    if resizes.current is not None:
+        old_sums = training.agree(
+            _summed([Place(*old).tallies for old in training.old_positions()]), _summed
+        )
     return place._replace(decisions=[]) if training.is_branch else place
+
+
+def _summed(rows: list[tuple[float, ...]]) -> tuple[float, ...]:
+    return tuple(map(sum, zip(*filter(None, rows), strict=False)))
 
 
 def _step_of(own_save: OwnSave) -> int:

@@ -19,7 +19,7 @@ from distroml.model.layout.obstacles import NoSnapshot, NotResumed, NotWarm, Obs
 from distroml.runtime.script.inside import log, rehearsal
 from distroml.runtime.script.inside.controller import going_back, resuming
 from distroml.runtime.script.inside.controller.going_back import FrameworkObjects, StepDiscarded
-from distroml.runtime.script.inside.controller.resuming import OwnSave, Place
+from distroml.runtime.script.inside.controller.resuming import OwnSave
 from distroml.runtime.script.inside.groups.detachable.link import link
 from distroml.runtime.script.inside.groups.recorded import replay_if_rehearsing
 from distroml.runtime.script.inside.injected.hooks.features import STEERS
@@ -260,6 +260,8 @@ class Rollback:
                 return
         elif change := self._objects.hooks.change():  # as when an epoch's start has added one again
             self.restart(change)
+        if self._loop is not None:
+            self._loop.position = here.position
         self._resumed_step = training.resume(here.step, self._place(training, here.position))
         self._has_updated = False
 
@@ -306,8 +308,8 @@ class Rollback:
         if hooks.is_loop_expected:
             link.give_up(obstacle)
 
-    def _place(self, training: Training, position: Any) -> tuple[Any, ...]:
-        return tuple(Place(self._boundary, position, training.notes.decisions.get(0, [])))
+    def _place(self, training: Training, position: Any) -> object:
+        return resuming.place_of(self._boundary, position, training.notes.decisions.get(0, []))
 
     def _give_up(self, obstacle: Obstacle) -> None:
         if self.is_active:

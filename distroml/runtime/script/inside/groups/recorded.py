@@ -37,6 +37,8 @@ class Recording(NamedTuple):
     """The size in bytes of each trained tensor that a newcomer on CPUs receives."""
     decisions: Sequence[bytes] = ()
     """What the ranks of a sharded framework have agreed on in its setup, such as the folder for logs."""
+    position: Any = None
+    """A framework's position at one of those steps. It tells how the ranks divide their global batch."""
 
     @property
     def has_similar_wrappers(self) -> bool:

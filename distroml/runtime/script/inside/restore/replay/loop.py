@@ -385,7 +385,7 @@ class Loop:
             holdings.snapshots[self.boundary], holdings.tensors = snapshot, snapshots.tensors
             if is_first or thorough:
                 holdings.journal.gradient_room_bytes = KEPT_EXCHANGES * snapshots.size_bytes
-            self.recorder.pass_boundary(self.boundary, holdings.journal, snapshots)
+            self.recorder.pass_boundary(self.boundary, holdings.journal, snapshots, position)
         if self._frozen_checks and not member.is_behind:
             self._frozen_checks, note.frozen = self._frozen_checks - 1, snapshots.frozen_checksum()
         self._notes = [note]

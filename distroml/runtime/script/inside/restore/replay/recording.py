@@ -35,13 +35,17 @@ class Recorder:
                 if len(data := pickling.dumps(value)) <= MAX_INPUT_BYTES:
                     self._inputs.append(data)
 
-    def pass_boundary(self, boundary: int, journal: Journal, snapshots: Snapshots) -> None:
+    def pass_boundary(
+        self, boundary: int, journal: Journal, snapshots: Snapshots, position: object
+    ) -> None:
         """Count ``boundary``, whose snapshot has been taken. No recovery may be changing the journal."""
         self._boundaries += 1
         if self._boundaries > DRY_STEPS and not self.is_offered and rehearsal.is_wanted():
             inputs, self._inputs, self.is_offered = self._inputs, [], True
             sizes = _state_sizes(boundary, snapshots)
-            Recording(journal.opening(), inputs=inputs, state_sizes=sizes).offer()
+            Recording(
+                journal.opening(), inputs=inputs, state_sizes=sizes, position=position
+            ).offer()
 
     def withdraw(self, obstacle: Obstacle, journal: Journal) -> None:
         """Note that replay ends. If the script is still setting itself up, a marked loop may need its journal."""

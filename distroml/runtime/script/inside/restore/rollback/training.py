@@ -399,6 +399,10 @@ class Training:
         assert self.label is not None
         return self._stored_position()[0]
 
+    def old_positions(self) -> list[Any]:
+        """Return the positions of some ranks of a snapshot of another number. Each is returned on one rank."""
+        return self._resizer.move.positions if self._resizer.move else []
+
     def resume(self, step: int, position: object = None) -> int:
         """Load the selected snapshot and return its step, or return ``step`` if there is none."""
         label, self.label = self.label, None

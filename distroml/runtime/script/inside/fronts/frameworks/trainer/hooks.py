@@ -113,6 +113,8 @@ class Hooks:
                 controller.recovery.weights_loaded()
         finally:
             self._training = outer
+            if outer is None:  # or the trainer would never be freed
+                controller.observe_tallies(tuple)
 
     def _evaluation_loop(self, call: Call) -> None:
         controller.leave_if_discarded()

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import torch
+
 from distroml.runtime.script.inside import controller
 from distroml.runtime.script.inside.fronts.frameworks.shared.hooking import Call
 from distroml.runtime.script.inside.fronts.frameworks.trainer.training import (
@@ -82,3 +84,8 @@ class SingleMethodTraining(Training):
             names[name] = value
         if resizes.current is not None:
             names["step"] = self._position.taken - 1
+            self._share_tallies()
+
+    def _running_loss(self) -> torch.Tensor:
+        loss: torch.Tensor = self._locals()["tr_loss"]
+        return loss

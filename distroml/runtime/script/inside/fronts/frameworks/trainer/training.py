@@ -91,6 +91,7 @@ class Training:
         )
         self._goal = None if controller.is_rehearsing() else controller.recovery.resume_point()
         self.sizing = Sizing(trainer, self._held.overrides)
+        controller.observe_tallies(self._tallies)
         self._repeats_until = -1
         self._state: controller.Inventory | None = None
         self._epoch: PreparedEpoch | None = None
@@ -194,10 +195,26 @@ class Training:
         """Make the restored ``TrainerState`` describe this start's batches, if the ranks have ever changed."""
         if edit.current is None or self._goal is None or not self.sizing.batching.is_resized:
             return
+        self._share_tallies()
         state = self.trainer.state
         state.train_batch_size = self.trainer.args.train_batch_size
         if extent := self.sizing.extent(self._goal.step, *self._position[:2]):
             state.max_steps, state.num_train_epochs = extent
+
+    def _running_loss(self) -> torch.Tensor | None:
+        """Return this rank's sum of the losses since the last log, which has the mean of all ranks'."""
+        return getattr(self.trainer, "_tr_loss", None)
+
+    def _tallies(self) -> tuple[float, ...]:
+        loss = self._running_loss()
+        return () if loss is None else (float(loss), float(self.trainer.current_flos))
+
+    def _share_tallies(self) -> None:
+        """Spread what the old ranks had added up over the new ones, so that the next log has all of it."""
+        resize, loss = resizes.current, self._running_loss()
+        if resize is not None and loss is not None and (sums := controller.old_sums()):
+            loss.fill_(sums[0] / resize.old_ranks)
+            self.trainer.current_flos = sums[1] / resize.new_ranks
 
     def _changes_accumulation(self) -> bool:
         """Return whether steps would begin at other batches than in the snapshot, without a resize that sees to it."""

@@ -42,6 +42,8 @@ class Move:
         blobs = self._transfer.outlines({self.predecessor, *surveyed})
         self.outline = decoded(blobs[self.predecessor])
         self.description = descriptions.description_in(self.outline)
+        self.positions = [pickling.loads(decoded(blobs[rank]).position)[0] for rank in surveyed]
+        """The positions of this rank's share of the old ranks."""
         own = [descriptions.survey_of(rank, decoded(blobs[rank])) for rank in surveyed]
         self.survey = peers.agree(descriptions.merged(own), descriptions.merged)
 

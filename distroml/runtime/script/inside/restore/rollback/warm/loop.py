@@ -96,6 +96,8 @@ class WarmLoop:
         """The lines of the marked loop at whose boundary the process rejoins, once they are known."""
         self.decisions: list[bytes] = []
         """What the ranks of a framework have agreed on in its setup."""
+        self.position: Any = None
+        """A framework's first position."""
         self.why_not_back: Obstacle | None = None
         """Why the loop could not go back to an earlier step."""
         self._is_wanted = rehearsal.is_wanted()
@@ -235,7 +237,8 @@ class WarmLoop:
             return
         orders = self._state.bucket_orders()
         self._recorded = Recording(None, link.recording, link.history, orders, self.outermost)
-        self._recorded._replace(opening=link.opening, decisions=self.decisions).offer()
+        of_framework = self._recorded._replace(decisions=self.decisions, position=self.position)
+        of_framework._replace(opening=link.opening).offer()
         link.opening = None
 
     def _why_not_detachable(self) -> Obstacle | None:
