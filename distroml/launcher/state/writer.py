@@ -96,7 +96,8 @@ class Writer:
                 writing.write(to, node.arenas, label, absent)
             if absent := self._missing(label, name, 0.0):
                 ranks = first_of([*map(str, absent)], MAX_NAMED)
-                if not is_alone:
+                # The ranks may have moved on meanwhile, as after a shrink, and a newer state follows.
+                if not is_alone and label in writing.labels_in(node.arenas):
                     say(f"the state of step {label.step} lacks the part of rank {ranks} so far; {self.kept()}")  # fmt: skip
                 return False
             self._on_written(Written(name, size_bytes, writing_s))
