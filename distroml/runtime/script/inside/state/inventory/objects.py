@@ -158,10 +158,10 @@ class ScriptObjects:
         }
 
     def load_state_dict(self, saved: dict[str, Any]) -> None:
-        if self._pull_forward is None:
-            self.variables.load_what_fits(saved["variables"])  # fetching batches may read them
-        else:
+        if self._pull_forward is not None:
             self._pull_forward(saved["variables"])
+        if self._pull_forward is None or saved.get("held"):
+            self.variables.load_what_fits(saved["variables"])  # fetching batches may read them
         with self._originals.kept(lambda: self._stateful, saved["replaced"]):
             for name, stateful in self._stateful.items():
                 if name in saved["stateful"] or edit.current is None:
