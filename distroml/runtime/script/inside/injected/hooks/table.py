@@ -240,6 +240,7 @@ IN_PLACE = _feature(
         _EvaluationLoop.setup_data _TrainingEpochLoop.advance _DataFetcher.__iter__ ModelCheckpoint.file_exists
         _ExperimentWriter._check_log_dir_exists _ExperimentWriter._rewrite_with_new_header _ExperimentWriter.save
         *Parser.save *Callback.setup *Strategy.broadcast Strategy.setup_optimizers Fabric.__init__
+        _AcceleratorConnector._lazy_init_strategy
 
         Accelerator.__init__ Accelerator.backward Accelerator.log Accelerator.save* DataLoaderShard.__iter__
         DataLoaderDispatcher.__iter__ AcceleratedScheduler.step

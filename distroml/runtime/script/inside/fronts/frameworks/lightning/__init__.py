@@ -12,6 +12,7 @@ from distroml.runtime.script.inside.fronts.frameworks.lightning import (
     fit,
     logged,
     loggers,
+    sizing,
 )
 from distroml.runtime.script.inside.fronts.frameworks.shared.hooking import (
     fall_back_in,
@@ -28,6 +29,7 @@ def install(package: str) -> None:
         Unsupported.FABRIC(),
     )
     hooks = fit.hooks(package) | checkpoints.hooks(package) | loggers.hooks(fabric)
+    hooks |= sizing.hooks(package)
     if obstacle := why_unfit([*hooks, *logged.needs(package)]):
         fall_back_in(f"{package}.trainer:Trainer.__init__", obstacle)
     else:

@@ -190,7 +190,7 @@ class _Fit:
             self._state = self._state or _state_of(trainer, self._own)
             if point := controller.recovery.resume_point():
                 self._fast_forwarding.close()
-                position = point.position._replace(batching=sizing.batching)
+                position = point.position._replace(batching=sizing.for_position)
                 if resizes.current is not None:
                     loader = self._own.data.loaders("training")[0]
                     position = position._replace(batch=sizing.move(loader, position.batch))
@@ -199,7 +199,7 @@ class _Fit:
             elif _is_boundary(loop):
                 epochs = trainer.fit_loop.epoch_progress.current
                 batch = loop.batch_progress.current.ready
-                position = Position(epochs.completed, epochs.processed, batch, sizing.batching)
+                position = Position(epochs.completed, epochs.processed, batch, sizing.for_position)
                 if _is_last_step(loop):
                     controller.recovery.before_last_step()
                 controller.recovery.step_boundary(loop.global_step, self._state, position)

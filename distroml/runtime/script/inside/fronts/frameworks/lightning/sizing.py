@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from fractions import Fraction
@@ -12,13 +13,30 @@ from distroml.runtime.script.inside import controller
 from distroml.runtime.script.inside.fronts.frameworks.lightning.coverage import is_a
 from distroml.runtime.script.inside.fronts.frameworks.shared import resizing
 from distroml.runtime.script.inside.fronts.frameworks.shared.batching import Batching, Split
+from distroml.runtime.script.inside.fronts.frameworks.shared.hooking import Call, Hook
 from distroml.runtime.script.inside.fronts.frameworks.shared.overrides import Overrides
+from distroml.runtime.script.inside.probing import Need
 from distroml.runtime.script.inside.state import resizes
 
 _NAMES: Final = ("the batch", "accumulate_grad_batches")
 _IN_BATCHES: Final = ("accumulate_grad_batches", "val_check_interval", "limit_train_batches")
 """The Trainer's options that count batches if they are whole numbers."""
 _COUNTERS: Final = ("ready", "started", "processed", "completed")
+
+
+def hooks(package: str) -> dict[Need, Hook]:
+    """Return the hook that lets a Trainer start on however many hosts a run has, if that may change."""
+    connector = f"{package}.trainer.connectors.accelerator_connector:_AcceleratorConnector"
+    return {Need(f"{connector}._lazy_init_strategy"): _count_hosts} if resizes.is_allowed() else {}
+
+
+def _count_hosts(call: Call) -> None:
+    """Correct ``num_nodes``, which Lightning would otherwise refuse for not matching the number of ranks."""
+    call()
+    strategy, local_ranks = call.instance.strategy, int(os.environ["LOCAL_WORLD_SIZE"])
+    hosts, rest = divmod(int(os.environ["WORLD_SIZE"]), local_ranks)
+    if hasattr(strategy, "num_nodes") and strategy.num_processes == local_ranks and not rest:
+        strategy.num_nodes = hosts
 
 
 class Sizing:
@@ -37,9 +55,22 @@ class Sizing:
     def can_adjust(self) -> bool:
         """Whether only the Trainer's option decides the accumulation."""
         trainer = self._trainer
-        is_scheduled = any(is_a(one, "GradientAccumulationScheduler") for one in trainer.callbacks)
+        is_scheduled = any(
+            is_a(callback, "GradientAccumulationScheduler") for callback in trainer.callbacks
+        )
         is_automatic = trainer.lightning_module.automatic_optimization
         return is_automatic and not is_scheduled and not is_a(trainer.strategy, "DeepSpeedStrategy")
+
+    @property
+    def for_position(self) -> Batching:
+        """The batching of the coming step. If the script has changed the accumulation by itself, no resize may."""
+        assert self.batching is not None
+        used, accumulation = self.batching.used, self._trainer.accumulate_grad_batches
+        if accumulation == used.accumulation:
+            return self.batching
+        return Batching.of_script(
+            Split(0, accumulation, used.ranks), is_resized=self.batching.is_resized
+        )
 
     def choose(self) -> None:
         """Set the accumulation once, before the script computes its schedule or Lightning makes its loaders."""
@@ -49,8 +80,8 @@ class Sizing:
         batch = earlier.asked.batch if earlier else 0
         if resizes.current is not None and batch and self.can_adjust:
             batch = self._batch_of_new_loaders()
-        kept = getattr(trainer.strategy, "distributed_sampler_kwargs", None) or {}
-        ranks = kept.get("num_replicas", trainer.world_size)
+        options = getattr(trainer.strategy, "distributed_sampler_kwargs", None) or {}
+        ranks = options.get("num_replicas", trainer.world_size)
         asked = Split(batch, trainer.accumulate_grad_batches, ranks)
         self._earlier, self.batching = (
             earlier,
@@ -79,10 +110,9 @@ class Sizing:
 
     def move(self, loader: Any, taken: int) -> int:
         """Return the batch of the new ranks that stands for batch ``taken`` of the old ones. All ranks call this."""
-        assert self.batching is not None
         count = self._trainer.num_training_batches
         length = count if type(count) is int else None
-        move = resizing.Move(loader, length, (self._earlier, self.batching), _NAMES)
+        move = resizing.Move(loader, length, (self._earlier, self.for_position), _NAMES)
         self.share, self.taken = move.share, move.from_batch(taken)
         return self.taken
 
