@@ -185,7 +185,9 @@ def test_more_ranks_go_on_in_the_data_with_their_own_values_and_random_numbers(j
 def test_ranks_with_different_weights_are_not_taken_for_replicas(job):
     job.edit("torch.nn.parallel.DistributedDataParallel(", "(")
     job.run(1, "--nproc-per-node 2", FAIL="3")
-    job.is_refused("cannot continue on 1 rank: each of its ranks has other", "--accept-changes")
+    job.is_refused(
+        "cannot continue on 1 rank: its ranks differ in their weights", "--accept-changes"
+    )
 
 
 @pytest.mark.parametrize("job", ["marked"], indirect=True)

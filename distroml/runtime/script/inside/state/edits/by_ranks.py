@@ -9,12 +9,22 @@ from fractions import Fraction
 from typing import Any, Final
 
 from distroml.runtime.script.inside.state.edits.settings import EXTENT, Path, Settings
+from distroml.runtime.script.inside.state.edits.starts import Comparison, Start, is_of_a_process
 from distroml.runtime.script.inside.state.resizes.shares import is_scaled
 
 _RATE: Final = re.compile(r"(^|_)(lrs?|learning_rates?)(_|$)")
 _LENGTH: Final = re.compile(r"(^|_)(steps?|iters?|iterations?|updates?|warmup)(_|$)")
 _OF_A_STEP: Final = re.compile(r"accum|micro|per_epoch|in_epoch")
 """Matches the names of counts of batches, which change although the number of steps stays."""
+
+
+def sorted_by_ranks(found: Comparison, old: Start, new: Start, ranks: tuple[int, int]) -> Comparison:  # fmt: skip
+    """Return a comparison in which the settings that follow the ranks have changed, even ``gpus``, which a restart would keep."""
+    candidates = found.unknown | {*filter(is_of_a_process, found.stamped)}
+    keys = following(candidates, old.settings, new.settings, ranks)
+    return found._replace(
+        changed=found.changed | keys, unknown=found.unknown - keys, stamped=found.stamped - keys
+    )
 
 
 def following(

@@ -51,6 +51,12 @@ class Schedule:
             type(part).__name__ == "MultiplicativeLR" for part in _parts(self._scheduler)
         )
 
+    @property
+    def has_own_peaks(self) -> bool:
+        """Whether the loaded schedule scales other rates than the script's, as after a resize that has kept them."""
+        groups = zip(self._made.groups, self.optimizer.param_groups, strict=False)
+        return any(bool(made.get("initial_lr") != now.get("initial_lr")) for made, now in groups)
+
     def renew(self, stretch: Fraction | int = 1) -> bool:
         """Replace the loaded schedule with the script's, stepped ``stretch`` times as often. Return whether that was possible."""
         loaded, count = _Moment(self._scheduler), _position(self._scheduler) - self._first

@@ -215,11 +215,16 @@ def _has_gained(old: object, new: str, word: str) -> bool:
     return len(word) >= MIN_GIVEN_CHARACTERS and word in new and word not in str(old)
 
 
+def is_of_a_process(key: Path) -> bool:
+    """Return whether a setting is named like a fact about a process, such as its port, its rank or its GPUs."""
+    return bool(_OF_A_PROCESS.fullmatch(str(key[-1]).lower()))
+
+
 def _is_found(key: Path, old: object, new: object) -> bool:
     """Return whether a value is named like one that every restart finds by itself, and keeps: a port, or what to resume from."""
     name = str(key[-1]).lower()
     is_path = {type(old), type(new)} <= {str, type(None)}
-    return bool(_OF_A_PROCESS.fullmatch(name) or (is_path and _RESUME_PATH.search(name)))
+    return is_of_a_process(key) or bool(is_path and _RESUME_PATH.search(name))
 
 
 def _moved(setting: object, moved: Mapping[str, str]) -> object:

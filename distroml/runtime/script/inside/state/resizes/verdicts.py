@@ -150,10 +150,12 @@ def _other_batch(found: Comparison, step: int, before: int, now: int, is_same: b
 def _schedule(found: Comparison, step: int, old_ranks: int, kept_by: str) -> str:
     if kept_by:
         return "The rates and the schedule stay the state's"
-    advice = "divide it by the number of ranks" if found.new[0].line else f"add --keep-batch-of {old_ranks}"  # fmt: skip
+    advice = "A script keeps its batch if it divides that by the number of ranks"
+    if not found.new[0].line:
+        advice = f"--keep-batch-of {old_ranks} would keep the batch of {counted(old_ranks, 'rank')}"
     return (
         f"An epoch now has another number of steps, the count goes on from {step}, and the schedule is the one that the "
-        f"script makes for these ranks. To keep the batch, {advice}"
+        f"script makes for these ranks. {advice}"
     )
 
 

@@ -4,7 +4,7 @@ from fractions import Fraction
 
 import pytest
 
-from distroml.runtime.script.inside.state.edits import by_ranks
+from distroml.runtime.script.inside.state.edits import by_ranks, starts
 
 
 @pytest.mark.parametrize(
@@ -24,6 +24,13 @@ from distroml.runtime.script.inside.state.edits import by_ranks
 def test_from_four_ranks_to_three(old, new, follows):
     key = ("value",)
     assert bool(by_ranks.following([key], {key: old}, {key: new}, (4, 3))) == follows
+
+
+def test_a_count_that_is_named_like_a_fact_of_the_process_is_the_new_one():
+    old = starts.Start({("ranks",): 4, ("port",): 29_500}, [])
+    new = starts.Start({("ranks",): 3, ("port",): 41_277}, [])
+    found = by_ranks.sorted_by_ranks(starts.compare(old, new, None), old, new, (4, 3))
+    assert (found.changed, found.stamped) == ({("ranks",)}, {("port",)})
 
 
 def test_rates_and_lengths_of_schedules_stay_but_counts_of_batches_do_not():

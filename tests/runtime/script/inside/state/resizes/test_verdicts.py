@@ -34,7 +34,7 @@ def test_another_global_batch_is_named_with_both_sizes_and_the_schedule():
     text = said(OLD, steps("aceg", "bdfh"), steps("ik", "jl"))
     assert "falls from 8 to 4 samples, and the epoch goes on at the same sample" in text
     assert "the schedule is the one that the script makes" in text
-    assert text.endswith("add --keep-batch-of 4")
+    assert text.endswith("--keep-batch-of 4 would keep the batch of 4 ranks")
 
 
 def test_samples_that_come_again_are_counted():

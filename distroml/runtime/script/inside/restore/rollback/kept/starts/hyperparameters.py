@@ -62,7 +62,8 @@ def apply(
         is_new = bool(rates) or any(path[: len(key)] == key for path in edit.changed)
         old_rate = float(own[0].group["lr"])
         stretch = _stretch(edit, key, schedule, ranks) if ranks else 1
-        if (is_new or schedule.has_functions) and schedule.renew(stretch):
+        may_be_new = schedule.has_functions and not schedule.has_own_peaks
+        if (is_new or may_be_new) and schedule.renew(stretch):
             edit.overridden.discard(key)
             changed = [option for option in changed if not any(option is rate for rate in rates)]
             is_new |= float(own[0].group["lr"]) != old_rate

@@ -334,9 +334,7 @@ class Review:
         if self.edit is not None and self.edit.is_extra_rank:  # it has loaded the part of another
             compared = starts.Comparison.empty()
         if resize is not None:
-            ranks = resize.old_ranks, resize.new_ranks
-            following = by_ranks.following(compared.unknown, old.settings, new.settings, ranks)
-            compared = compared._replace(changed=compared.changed | following, unknown=compared.unknown - following)  # fmt: skip
+            compared = by_ranks.sorted_by_ranks(compared, old, new, (resize.old_ranks, resize.new_ranks))  # fmt: skip
         changed = compared.changed | compared.unknown
         if not (differs or variables):
             changed = starts.suspect_data(old, new, changed)
