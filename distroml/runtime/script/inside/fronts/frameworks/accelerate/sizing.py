@@ -62,10 +62,8 @@ class Sizing:
     def begin_epoch(self, loader: Any) -> None:
         """Note the loader of an epoch. The first one gives the script's own batching."""
         if self.batching is None:
-            accelerator, config = (
-                self._accelerator,
-                getattr(self._accelerator, "parallelism_config", None),
-            )
+            accelerator = self._accelerator
+            config = getattr(accelerator, "parallelism_config", None)
             ranks = accelerator.num_processes // getattr(config, "non_data_parallel_size", 1)
             accumulation = accelerator.gradient_accumulation_steps
             asked = Split(
@@ -83,12 +81,13 @@ class Sizing:
         assert self.batching is not None
         # A scheduler that the script steps by itself may be stepped for each batch. Without accumulation, nothing shows that.
         most = step - (self.batching.used.accumulation == 1)
-        following = [
-            one.scheduler for one in self._accelerator._schedulers if one.step_with_optimizer
-        ]
-        others = (one for one in self._schedulers if one not in following)
-        can_adjust = self._accumulates and all(
-            getattr(one, "last_epoch", 0) <= most for one in others
+        wrappers = self._accelerator._schedulers
+        following = [wrapper.scheduler for wrapper in wrappers if wrapper.step_with_optimizer]
+        others = (scheduler for scheduler in self._schedulers if scheduler not in following)
+        can_adjust = (
+            self._accumulates
+            and self._accelerator.gradient_accumulation_steps == self.batching.used.accumulation
+            and all(getattr(scheduler, "last_epoch", 0) <= most for scheduler in others)
         )
         self.course = self.course._replace(can_adjust=can_adjust)
         if can_adjust:
@@ -180,8 +179,12 @@ class Sizing:
                     step(wrapper, *arguments, **named)
 
     def _functions(self) -> list[partial[float]]:
-        functions = (one for owner in self._schedulers for one in getattr(owner, "lr_lambdas", ()))
-        return [function for function in functions if isinstance(function, partial)]
+        return [
+            function
+            for scheduler in self._schedulers
+            for function in getattr(scheduler, "lr_lambdas", ())
+            if isinstance(function, partial)
+        ]
 
     def _keywords(self) -> _Keywords:
         return [

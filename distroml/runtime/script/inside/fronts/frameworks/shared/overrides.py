@@ -32,7 +32,11 @@ class Overrides:
     @contextmanager
     def lifted(self) -> Iterator[None]:
         """Give the attributes the script's values within the block. One that the script has set since stays its own."""
-        held = self._overrides = [one for one in self._overrides if getattr(*one[:2]) == one.used]
+        held = self._overrides = [
+            override
+            for override in self._overrides
+            if getattr(override.owner, override.name) == override.used
+        ]
         for owner, name, own, _ in held:
             setattr(owner, name, own)
         try:
