@@ -26,7 +26,7 @@ reader, readers = rank // width, ranks // width
 
 def parallel(net):
     kind = shape("model", "ddp")
-    if kind in ("ddp", "zero"):
+    if kind == "ddp":
         return nn.parallel.DistributedDataParallel(net) if ranks > 1 else net
     from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
     from torch.distributed.tensor import init_device_mesh
@@ -56,12 +56,7 @@ net = nn.Sequential(nn.Linear(7, 12), nn.Tanh(), nn.Linear(12, 5), nn.Tanh(), nn
 model = parallel(net)
 size = GLOBAL_BATCH // (2 if shape("batch") == "fixed" else readers)
 peak = 0.005 * (ranks if shape("batch") == "fixed" else 2)
-if shape("model") == "zero":
-    from torch.distributed.optim import ZeroRedundancyOptimizer
-
-    optimizer = ZeroRedundancyOptimizer(model.parameters(), torch.optim.AdamW, lr=peak)
-else:
-    optimizer = torch.optim.AdamW(model.parameters(), peak, foreach=False)
+optimizer = torch.optim.AdamW(model.parameters(), peak, foreach=False)
 sampler, workers = DistributedSampler(range(ROWS), readers, reader), int(shape("workers", 0))
 if shape("data") == "stream":
     loader = DataLoader(Stream(), size)

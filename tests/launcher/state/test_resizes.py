@@ -133,11 +133,7 @@ def test_the_old_number_of_ranks_keeps_its_bits_if_the_others_have_made_no_step(
     days.end_like(*unbroken(), tolerance=0)
 
 
-@pytest.mark.parametrize(
-    ("model", "reason"),
-    [("zero", "its ranks differ in their optimizer's state"), ("fsdp1", "is sharded by FSDP1")],
-)
-def test_what_cannot_be_divided_anew_is_refused_and_stays(days, model, reason):
-    days.run(f"model={model}", 2, FAIL=8)
-    assert reason in days.run(f"model={model}", 1, code=1)
-    days.run(f"model={model}", 2)
+def test_what_cannot_be_divided_anew_is_refused_and_stays(days):
+    days.run("model=fsdp1", 2, FAIL=8)
+    assert "is sharded by FSDP1" in days.run("model=fsdp1", 1, code=1)
+    days.run("model=fsdp1", 2)

@@ -21,7 +21,7 @@ class NotResized:
     OWN_PARTS = Entry(
         "its ranks differ in {part}, and no DTensor says how they divide that",
         _SAME_SIZE,
-        when="The script has pipeline stages, ZeroRedundancyOptimizer or shards of its own making, or its replicas differ.",
+        when="The script has pipeline stages or shards of its own making, or its replicas differ.",
     )
     UNKNOWN_PLACES = Entry("{tensor} {problem}", _SAME_SIZE)
     OTHER_SHAPE = Entry(
