@@ -32,8 +32,11 @@ MAX_HELD_BYTES = 8 * 2**20
 """The limit on the output of a standby process, which is held in files until its release."""
 MAX_HOLDS = 3
 """The number of standby processes that the kernel may hold in native code, each of which costs the imports again."""
-MIN_IMPORTED_SHARE = 0.9
-"""The share of the script's imports below which a standby process has had to wait too early."""
+MIN_IMPORTED_SHARE = 0.85
+"""The share of the script's imports below which a standby process has had to wait too early.
+
+Lightning reads the rank with a tenth left. That costs less than a cold start of each rank that gets another number.
+"""
 _NOT_READY = "its standby process was not ready yet"
 
 
@@ -233,7 +236,7 @@ class StandbySlot:
 def withheld(launch: Launch, read_early: Set[str]) -> tuple[str, ...]:
     """Return the variables that a rank's own standby process is not told, so that it can serve any number of ranks.
 
-    Libraries such as Lightning read the rank at their import. It then knows its place, and at least no size.
+    If the script reads its place before most of its imports, the process is told that, and only the size is withheld.
     """
     if not launch.of_size or not read_early.isdisjoint(launch.of_size):
         return ()
