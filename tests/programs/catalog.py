@@ -198,3 +198,43 @@ SHARDED = {
     "torchtitan": _sharded(Program(_TORCHTITAN, samples.write_texts), needs_packages=True),
 }
 """These take all ranks back to a memory snapshot."""
+
+
+class Resized(NamedTuple):
+    """A program that goes on with other numbers of ranks."""
+
+    program: Program
+    options: str = "--in-place"
+    """Those of ``distroml-run``."""
+    keeps_weights: bool = True
+    """Whether it ends with the weights of an unbroken run, since it keeps its samples and has no dropout."""
+    rows_per_sample: int = 1
+
+
+def _tiny(script: str, row: Callable[..., samples.Row], more: str = "") -> Program:
+    return Program(
+        f"""-m trl.scripts.{script} --model_name_or_path data/model --dataset_name data/texts --output_dir out --use_cpu
+        --bf16 false --dtype float32 --gradient_checkpointing false --report_to none --disable_tqdm true --logging_steps 1
+        --num_train_epochs 3 --save_steps 5 --per_device_train_batch_size 3 --learning_rate 1e-3 --warmup_steps 2 {more}""",
+        partial(samples.write_tiny_task, row),
+    )
+
+
+_FSDP2 = """--fsdp --fsdp_config '{{"version": 2, "sync_module_states": false, "state_dict_type": "SHARDED_STATE_DICT"}}'"""
+_BY_EPOCHS = "--trainer.max_steps -1 --trainer.accumulate_grad_batches 3"
+
+RESIZED = {
+    "trl-dpo": Resized(_tiny("dpo", samples.preference), rows_per_sample=2),
+    "trl-sft-fsdp2": Resized(_sharded(_tiny("sft", samples.text, _FSDP2))),
+    "lightning-transformer": Resized(
+        _demo("LightningTransformer", f"{_WORDS} {_BY_EPOCHS} --trainer.max_epochs 3"),
+        keeps_weights=False,
+    ),
+    # Without this limit, the last step of an epoch would be short, and weighted by the number of ranks.
+    "lightning-boring": Resized(
+        _demo(
+            "BoringModel",
+            f"{_BY_EPOCHS} --trainer.max_epochs 4 --trainer.limit_train_batches 15 --trainer.limit_val_batches 2",
+        )
+    ),
+}

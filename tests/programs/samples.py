@@ -6,9 +6,12 @@ import json
 import random
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 ROWS = {"train": 24, "test": 4}
 """An epoch has six steps, on two ranks with two rows each."""
+DISTINCT_ROWS = 84
+"""An epoch has seven steps of twelve rows, which two, three and four ranks can share."""
 VOCABULARY = 64
 Row = dict[str, object]
 
@@ -67,12 +70,33 @@ def write_corpus(folder: Path) -> None:
 
 def write_texts(folder: Path) -> None:
     """Write a dataset and a tokenizer for torchtitan, whose own are not in its package."""
-    from tokenizers import Tokenizer, models, pre_tokenizers
-
     for name in ("texts", "tokenizer"):
         (folder / name).mkdir()
     write_rows(text, folder / "texts")
+    _tokenizer().save(str(folder / "tokenizer/tokenizer.json"))
+
+
+def write_tiny_task(row: Callable[[str, int], Row], folder: Path) -> None:
+    """Write ``DISTINCT_ROWS`` rows of unequal lengths, and a tiny Llama without dropout whose shards are uneven."""
+    from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast, set_seed
+
+    (folder / "texts").mkdir()
+    rows = (row(f"What is {a}{' plus 1' * (a % 4)} ?", a + a % 4) for a in range(DISTINCT_ROWS))
+    (folder / "texts/train.jsonl").write_text("".join(json.dumps(one) + "\n" for one in rows))
+    tokenizer = PreTrainedTokenizerFast(
+        tokenizer_object=_tokenizer(), eos_token="[EOS]", pad_token="[PAD]"
+    )
+    tokenizer.save_pretrained(folder / "model")
+    sizes = {"hidden_size": 16, "intermediate_size": 22, "num_attention_heads": 2}
+    set_seed(0)
+    model = LlamaForCausalLM(LlamaConfig(vocab_size=len(tokenizer), num_hidden_layers=1, **sizes))
+    model.save_pretrained(folder / "model")
+
+
+def _tokenizer() -> Any:
+    from tokenizers import Tokenizer, models, pre_tokenizers
+
     words = ["[UNK]", "What", "is", "plus", "?", *map(str, range(100))]
     tokenizer = Tokenizer(models.WordLevel({one: at for at, one in enumerate(words)}, "[UNK]"))
     tokenizer.pre_tokenizer = pre_tokenizers.Whitespace()
-    tokenizer.save(str(folder / "tokenizer/tokenizer.json"))
+    return tokenizer
