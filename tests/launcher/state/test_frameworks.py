@@ -1,7 +1,9 @@
 """A framework's script under ``--in-place`` and ``--state-dir`` keeps its survivors, and its state beyond the run."""
 
+import contextlib
 import csv
 import functools
+import json
 import os
 import re
 import shutil
@@ -12,9 +14,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.launcher.launches import TIMEOUT_S, TORCHRUN
+from distroml.launcher.rendezvous.network import bound
+from tests.launcher.launches import TIMEOUT_S, TORCHRUN, until
+from tests.launcher.rendezvous.copies import Copies
 from tests.launcher.state.conftest import results_in, updates_in
 from tests.launcher.state.test_endings import signal_all
+from tests.programs import catalog
+from tests.suite.scratch import scratch_directory
 
 pytestmark = [pytest.mark.frameworks, pytest.mark.slow, pytest.mark.timeout(400)]
 ONCE_EACH = list(range(1, 25))
@@ -208,3 +214,162 @@ def test_a_nan_that_recurs_is_named_with_the_batches_of_its_step(runs_of):
     run.exits(0)
     assert re.search(r"in step 11, first on rank 1 .* also when", run.story), run.err
     assert re.findall(r"rank 1 took batch (\d+) of", run.story) == ["5", "6"]
+
+
+# --- on another number of ranks ---
+
+ON_ANY_RANKS = Path(__file__).with_name("frameworks") / "on_any_ranks.py"
+
+
+def variables_of(framework, variant):
+    own = dict(word.split("=") for word in variant.split())
+    common = {"OMP_NUM_THREADS": "1", "PYTHONPATH": str(ON_ANY_RANKS.parent)}
+    return common | {"FRAMEWORK": framework, "DISTROML_SNAPSHOT_EVERY": "1"} | own
+
+
+def command_of(variables):
+    """Return the program, behind the one that makes Accelerate shard on CPUs if it needs that."""
+    shards = "FSDP" in variables and variables["FRAMEWORK"] != "lightning"
+    return f"{Path(catalog.__file__).with_name('code') / 'on_cpu.py'} " * shards + str(ON_ANY_RANKS)
+
+
+class Course:
+    """What the runs of ``on_any_ranks.py`` have printed. A repeated step counts as it last was."""
+
+    def __init__(self, *outputs):
+        text, parts = "".join(outputs), {}
+        self.ranks, self.rates = {}, {}
+        for step, ranks, rank, rate, samples in map(json.loads, re.findall(r"took (\[.*\])", text)):
+            self.ranks[step], self.rates[step], parts[step, rank] = ranks, rate, samples
+        self.samples = {
+            step: sorted(sample for rank in range(ranks) for sample in parts[step, rank])
+            for step, ranks in self.ranks.items()
+        }
+        self.validations = {*re.findall(r"validation after (\d+)", text)}
+        self.losses = {
+            step: float(loss) for step, loss in re.findall(r"loss of step (\d+): (\S+)", text)
+        }
+        self.weights = json.loads(re.findall(r"weights (\[.*\])", text)[-1])
+
+    def check_against(self, unbroken):
+        assert (self.samples, self.validations) == (unbroken.samples, unbroken.validations)
+        assert self.rates == pytest.approx(unbroken.rates)
+        assert self.losses == pytest.approx(unbroken.losses, abs=1e-3)
+        assert self.weights == pytest.approx(unbroken.weights, abs=1e-5)
+
+
+@pytest.fixture
+def unbroken(launch):
+    def run(variables, ranks):
+        line = f"--standalone --nproc-per-node {ranks} {command_of(variables)}"
+        (started := launch(line, "", by=TORCHRUN, env=variables)).exits(0)
+        return Course(started.out)
+
+    return run
+
+
+@pytest.fixture
+def through(launch, tmp_path):
+    """Run one command for each number of ranks and its own variables. An error ends all but the last."""
+
+    def run(variables, *commands):
+        (work := tmp_path / "work").mkdir()
+        runs = []
+        for ranks, _, own in (command.partition(" ") for command in commands):
+            options = f"--no-standby --in-place --state-dir {tmp_path / 'state'} --accept-changes"
+            restarts = f"--max-restarts {int('KILL' in own)}"
+            line = f"{options} {restarts} --nproc-per-node {ranks} {command_of(variables)}"
+            environment = variables | dict(word.split("=") for word in own.split())
+            runs.append(launch(line, "", env=environment, cwd=work))
+            runs[-1].exits(int("FAIL" in own))
+        return Course(*(one.out for one in runs)), "".join(one.err for one in runs)
+
+    return run
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(
+    ("framework", "variant", "commands"),
+    [
+        pytest.param("trainer", "", ("2 FAIL=12", "1"), marks=pytest.mark.integration),
+        ("trainer", "STREAM=1 STEPS=20", ("2 FAIL=4", "3 KILL=1:6 FAIL=13", "3 FAIL=17", "1")),
+        ("trainer", "FSDP=1 SIZE=108", ("3 FAIL=8", "2")),
+        ("lightning", "ACCUMULATION=2 BATCH=3", ("1 FAIL=19", "2 KILL=1:21 FAIL=33", "1")),
+        ("lightning", "FSDP=1 STREAM=1 STEPS=20", ("2 FAIL=11", "1")),
+        ("lightning", "DIVIDES=1", ("2 FAIL=11", "1")),
+        ("accelerate", "", ("2 FAIL=11", "1 KILL=0:13 FAIL=17", "2")),
+        ("accelerate", "STEPS=20 ACCUMULATION=2", ("1 FAIL=11", "2 KILL=1:13 FAIL=15", "1")),
+        ("accelerate", "FSDP=1", ("2 FAIL=11", "1")),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "-".join(word[0] for word in value),
+)
+def test_other_ranks_take_the_same_steps(through, unbroken, framework, variant, commands):
+    variables = variables_of(framework, variant)
+    course, said = through(variables, *commands)
+    course.check_against(unbroken(variables, commands[0][0]))
+    assert "each step has the same" in said
+    assert "but others" not in said
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(
+    ("framework", "variant"), [("trainer", "BATCH=12"), ("lightning", "FSDP=1 ACCUMULATION=2")]
+)
+def test_a_rehearsal_has_the_batches_of_the_new_ranks(
+    launch, unbroken, tmp_path, framework, variant
+):
+    variables = variables_of(framework, variant)
+    (work := tmp_path / "work").mkdir()
+
+    def start(options, **own):
+        line = f"--in-place --state-dir {tmp_path / 'state'} {options} {command_of(variables)}"
+        return launch(line, "", env=variables | own, cwd=work)
+
+    (first := start("--no-standby --max-restarts 0", FAIL="4")).exits(1)
+    last = start(
+        "--accept-changes --nproc-per-node 2", AWAITS_KILL="1:14", DISTROML_REHEARSE_AFTER="0"
+    )
+    last.prints("awaits its kill")
+    until(lambda: "".join(last.worker_logs()).count("has rehearsed, and is warm") >= 2, 300)
+    os.kill(int(re.search(r"process (\d+) awaits", last.out)[1]), signal.SIGKILL)
+    last.exits(0)
+    Course(first.out, last.out).check_against(unbroken(variables, 1))
+    assert len({*re.findall(r"process (\d+) has come", last.out)}) == 1, last.err
+
+
+def test_a_trainer_finishes_its_epochs_if_the_ranks_do_not_divide_its_batch(through):
+    course, said = through(variables_of("trainer", "BATCH=7 SIZE=42"), "1 FAIL=9", "2")
+    assert "the global batch rises from 7 to 8 samples" in said
+    seen = [sample for step in sorted(course.samples) for sample in course.samples[step]]
+    assert {*seen[42:-48]} == {*seen[-48:]} == {*range(42)}
+    assert [*course.samples] == [*range(1, 20)]
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("framework", ["trainer", "lightning"])
+def test_a_run_goes_on_without_a_lost_host_and_takes_it_back(unbroken, framework):
+    variables = variables_of(framework, "")
+    pauses = {"AWAITS_KILL": "1:6", "AWAITS_GROWTH": "11", "DISTROML_SNAPSHOT_EVERY": "4"}
+    with (
+        scratch_directory() as directory,
+        contextlib.closing(Copies(directory)) as copies,
+        bound("127.0.0.1", 0) as reserved,
+    ):
+        shutil.copy(ON_ANY_RANKS, copies.directory / "train.py")
+        shutil.copy(ON_ANY_RANKS.with_name("habits.py"), copies.directory)
+        meeting = f"--master-addr 127.0.0.1 --master-port {reserved.getsockname()[1]}"
+
+        def start(name, number):
+            words = f"--nnodes 1:2 --in-place --no-standby {meeting} --node-rank {number}"
+            own = variables | pauses | {"GLOO_SOCKET_IFNAME": "lo", "PAUSE": "0.1"}
+            copies.start(name, words, **own)
+
+        start("a", 0), start("b", 1)
+        copies.says("b", "awaits its kill")
+        copies.kill("b")
+        copies.says("a", "it awaits a host")
+        start("b2", 1)
+        assert copies.exit_codes("a", "b2") == [0, 0], copies.output("a")
+        said, course = copies.output("a"), Course(*map(copies.output, ("b", "a", "b2")))
+    course.check_against(unbroken(variables, 2))
+    assert [course.ranks[step] for step in (1, 11, 24)] == [2, 1, 2], said
