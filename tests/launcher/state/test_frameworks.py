@@ -295,7 +295,7 @@ def through(launch, tmp_path):
         ("trainer", "STREAM=1 STEPS=20", ("2 FAIL=4", "3 KILL=1:6 FAIL=13", "3 FAIL=17", "1")),
         ("trainer", "FSDP=1 SIZE=108", ("3 FAIL=8", "2")),
         ("lightning", "ACCUMULATION=2 BATCH=3", ("1 FAIL=19", "2 KILL=1:21 FAIL=33", "1")),
-        ("lightning", "FSDP=1 STREAM=1 STEPS=20", ("2 FAIL=11", "1")),
+        ("lightning", "FSDP=1 STREAM=1 STEPS=20", ("2 FAIL=3", "2 FAIL=6", "1")),
         ("lightning", "DIVIDES=1", ("2 FAIL=11", "1")),
         ("accelerate", "", ("2 FAIL=11", "1 KILL=0:13 FAIL=17", "2")),
         ("accelerate", "STEPS=20 ACCUMULATION=2", ("1 FAIL=11", "2 KILL=1:13 FAIL=15", "1")),

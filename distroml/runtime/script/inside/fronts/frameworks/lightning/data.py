@@ -24,14 +24,12 @@ from distroml.runtime.script.inside.state.loaders.tracking import track
 
 
 class Data:
-    """A tracker of how the loaders of a ``fit`` were created, and of their positions.
+    """A tracker of how the loaders of a ``fit`` were created, and of their positions."""
 
-    Args:
-        made: called with the name of a loop whenever that loop gets new loaders.
-    """
-
-    def __init__(self, package: str, trainer: Any, made: Callable[[str], None]) -> None:
-        self._trainer, self._made = trainer, made
+    def __init__(self, trainer: Any) -> None:
+        self._trainer = trainer
+        self.on_made: Callable[[str], None] = lambda name: None
+        """Gets the name of a loop whenever that loop gets new loaders."""
         self.loops = {
             "training": trainer.fit_loop,
             "validation": trainer.fit_loop.epoch_loop.val_loop,
@@ -65,7 +63,7 @@ class Data:
         self._makings[name] = controller.ByteLog(
             f"the first state of the {name} loaders", [conditions]
         )
-        self._made(name)
+        self.on_made(name)
         if name == "validation":
             for index, loader in enumerate(self.loaders(name)):
                 self._persistent.add(loader, f"{name} {index}")

@@ -20,6 +20,7 @@ from distroml.runtime.script.inside.fronts.frameworks.lightning.coverage import 
     why_not_back,
     why_not_trainer,
 )
+from distroml.runtime.script.inside.fronts.frameworks.lightning.data import Data
 from distroml.runtime.script.inside.fronts.frameworks.lightning.loggers import agree_on_folders
 from distroml.runtime.script.inside.fronts.frameworks.lightning.sizing import Sizing
 from distroml.runtime.script.inside.fronts.frameworks.lightning.state import FitState
@@ -76,6 +77,8 @@ class _Fit:
         self._own: FitState | None = None
         """The rank-specific state, set while ``fit`` is running with recovery enabled."""
         self._sizing: Sizing | None = None
+        self._data: Data | None = None
+        """The tracker of the loaders. A script may have them made before ``_own`` exists, to compute its schedule."""
         self._state: controller.Inventory | None = None
         self._fast_forwarding = ExitStack()
 
@@ -98,7 +101,8 @@ class _Fit:
             call()
         finally:
             if is_fit:
-                self._own, self._sizing, self._has_gone_back = None, None, False
+                self._own = self._sizing = self._data = None
+                self._has_gone_back = False
                 self._fast_forwarding.close()
 
     def after_meeting(self, call: Call) -> None:
@@ -110,7 +114,8 @@ class _Fit:
     def restore(self, call: Call) -> None:
         trainer = call.instance.trainer
         if self._sizing and trainer.state.fn == "fit" and controller.recovery.is_active:
-            self._own = FitState(self._package, trainer, self._sizing)
+            self._data = self._data or Data(trainer)
+            self._own = FitState(self._package, trainer, self._sizing, self._data)
             if controller.is_resuming():
                 self._fast_forwarding.enter_context(held_back((type(trainer), "save_checkpoint")))
         call()
@@ -162,20 +167,17 @@ class _Fit:
         is_training = loop is loop.trainer.fit_loop
         if sizing and is_training:
             sizing.choose()
-        if (
-            self._own
-            and controller.recovery.is_active
-            and call.instance in self._own.data.loops.values()
-        ):
-            self._own.data.set_up(call, call.instance)
+            self._data = self._data or Data(loop.trainer)
+        if sizing and self._data and loop in self._data.loops.values():
+            self._data.set_up(call, loop)
         else:
             call()
         if sizing and is_training and loop._combined_loader is not None:
             sizing.note_loaders(loop._combined_loader.flattened)
 
     def iterate(self, call: Call) -> None:
-        if self._own and controller.recovery.is_active:
-            self._own.data.begin(call.instance)
+        if self._data and controller.recovery.is_active:
+            self._data.begin(call.instance)
         call()
 
     def begin_epoch(self, call: Call) -> None:

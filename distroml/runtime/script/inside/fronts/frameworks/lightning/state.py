@@ -39,9 +39,9 @@ class FitState(RankState):
     Create it before a checkpoint is loaded, because a newcomer loads none.
     """
 
-    def __init__(self, package: str, trainer: Any, sizing: Sizing) -> None:
+    def __init__(self, package: str, trainer: Any, sizing: Sizing, data: Data) -> None:
         self._trainer, self._sizing = trainer, sizing
-        self.data = Data(package, trainer, made=self._begin_with)
+        self.data, data.on_made = data, self._begin_with
         for module in (trainer.lightning_module, trainer.datamodule):
             getattr(module, "hparams", None)  # made when first read, such as in a save
         epoch_loop = trainer.fit_loop.epoch_loop
