@@ -37,6 +37,7 @@ def _count_hosts(call: Call) -> None:
     hosts, rest = divmod(int(os.environ["WORLD_SIZE"]), local_ranks)
     if hasattr(strategy, "num_nodes") and strategy.num_processes == local_ranks and not rest:
         strategy.num_nodes = hosts
+        strategy._configure_launcher()  # which has a copy of that number
 
 
 class Sizing:
