@@ -77,7 +77,7 @@ def days(launch, tmp_path):
 )
 def test_sharded_weights_and_moments_agree_with_an_unbroken_run(days, unbroken, model, ranks):
     days.run(f"model={model}", ranks[0], FAIL=6)
-    assert SAME in days.run(f"model={model}", ranks[1], FAIL=21)
+    assert SAME in days.run(f"model={model}", ranks[1], FAIL=22)
     assert SAME in days.run(f"model={model}", ranks[2])
     days.end_like(*unbroken())
 
@@ -85,7 +85,7 @@ def test_sharded_weights_and_moments_agree_with_an_unbroken_run(days, unbroken, 
 @pytest.mark.parametrize("shape", ["loop=steps workers=2", "loop=generator", "loop=held"])
 def test_each_kind_of_loop_goes_on_with_the_same_samples_also_after_a_kill(days, unbroken, shape):
     days.run(shape, 1, FAIL=14)
-    assert SAME in days.run(shape, 2, KILL=16, FAIL=23)
+    assert SAME in days.run(shape, 2, KILL=16, FAIL=21)
     assert SAME in days.run(shape, 1)
     days.end_like(*unbroken())
 

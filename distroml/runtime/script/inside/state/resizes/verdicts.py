@@ -15,6 +15,7 @@ MODEL: Final = -1
 """Stands for the inputs of the model, which count if a loop gets its samples in its own way."""
 MORE_COPIES: Final = 1.25
 """The factor by which more ranks than before must have each sample, since some datasets have equal rows."""
+_DIVIDE: Final = "Unless that is tensor parallelism, make the script divide its data by the present rank and number of ranks"
 
 
 class Samples(NamedTuple):
@@ -92,27 +93,20 @@ def verdict(found: Comparison, step: int, ranks: tuple[int, int], kept_by: str) 
             f"ranks, the global batch is {Fraction(ranks[1], ranks[0])} of what it was"
         )
     before, now, is_same = global_batch(found.old), global_batch(found.new), _is_same(found)
-    if not is_same and (copies := _copies(found, found.new)) > MORE_COPIES * _copies(found, found.old):  # fmt: skip
-        return (
-            f"{head}, ranks get duplicates: on average, {copies:.3g} of them have each sample of a step. The global batch had "
-            f"{before:,} samples, and has {round(sum(step.usual_size for step in found.new) / copies):,} different ones. "
-            "Make the script divide its data by the present rank and number of ranks"
+    how, copies = f" ({kept_by})" if kept_by else "", _copies(found, found.new)
+    duplicates = ""
+    if copies > MORE_COPIES * _copies(found, found.old):
+        duplicates = (
+            f"ranks get duplicates: on average, {copies:.3g} of them have each sample of a step"
         )
-    how = f" ({kept_by})" if kept_by else ""
+        different = round(sum(step.usual_size for step in found.new) / copies)
+        if not (is_same or before == now == different):
+            return f"{head}, {duplicates}. The global batch had {before:,} samples, and has {different:,} different ones. {_DIVIDE}"
     if before != now:
-        return f"{head}, {_other_batch(found, step, before, now, is_same)}{how}. {_schedule(found, step, ranks[0], kept_by)}"
-    if is_same is None:
-        return (
-            f"{head}, each step has {now:,} samples as before{how}. Whether they are the same could not be checked, since "
-            + _why_unchecked(found)
-        )
-    step -= found.old[0].age
-    if is_same:
-        return f"{head}, each step has the same {now:,} samples as before{how}; step {step} was read again and compared"
-    return (
-        f"{head}, each step has {now:,} samples as before{how}, but others: step {step} was read again, and differs. "
-        "The rest of this epoch may repeat some samples and leave out others"
-    )
+        text = f"{_other_batch(found, step, before, now, is_same)}{how}. {_schedule(found, step, ranks[0], kept_by)}"
+    else:
+        text = _same_batch(found, step, f"{now:,} samples as before{how}", is_same)
+    return f"{head}, {text}" + f". But {duplicates}. {_DIVIDE}" * bool(duplicates)
 
 
 def own_variables(names: Collection[str], old_ranks: int) -> str:
@@ -124,12 +118,24 @@ def own_variables(names: Collection[str], old_ranks: int) -> str:
     )
 
 
+def _same_batch(found: Comparison, step: int, samples: str, is_same: bool | None) -> str:
+    if is_same is None:
+        return f"each step has {samples}. Whether they are the same could not be checked, since {_why_unchecked(found)}"
+    step -= found.old[0].age
+    if is_same:
+        return f"each step has the same {samples}; step {step} was read again and compared"
+    return (
+        f"each step has {samples}, but others: step {step} was read again, and differs. "
+        "The rest of this epoch may repeat some samples and leave out others"
+    )
+
+
 def _why_unchecked(found: Comparison) -> str:
     if found.reread:
         return "the batches have no rows to compare"
     if found.old[0].line == MODEL:
         return "its steps read no loader"
-    if all(step.batches for step in found.old):
+    if all(step.is_usual for step in found.old):
         return "the last step could not be read again"
     return "the state is from the border of two epochs"
 

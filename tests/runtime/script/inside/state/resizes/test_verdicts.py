@@ -43,8 +43,15 @@ def test_samples_that_come_again_are_counted():
 
 
 def test_duplicates_across_ranks_are_named():
-    text = said(steps("ab", "cd"), [], steps("ef", "gh", "ef", "gh"))
+    text = said(steps("abcd", "efgh"), [], steps("ij", "kl", "ij", "kl"))
     assert "ranks get duplicates: on average, 2 of them have each sample" in text
+    assert "had 8 samples, and has 4 different ones" in text
+
+
+def test_ranks_that_only_now_share_a_batch_are_named_beside_the_verdict():
+    text = said(steps("ac", "bd"), steps("abcd", "abcd", "abcd"), steps("efgh", "efgh", "efgh"))
+    assert "the same 4 samples" in text
+    assert "But ranks get duplicates: on average, 3" in text
 
 
 def test_ranks_that_share_a_batch_as_before_count_once():
@@ -70,6 +77,7 @@ def test_indices_into_a_rank_s_own_part_of_the_data_prove_nothing():
     [
         ([], "could not be compared, since the state has no record of them"),
         (steps("abcd", "efgh", batches=None), "from the border of two epochs"),
+        (steps("abcd", "efgh", age=1), "from the border of two epochs"),
         (steps("abcd", "efgh", line=MODEL), "could not be checked, since its steps read no loader"),
     ],
 )
