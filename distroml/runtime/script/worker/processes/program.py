@@ -71,7 +71,7 @@ class Launch(Struct, frozen=True):
     """The names of these variables."""
     ignored_signals: tuple[int, ...] = ()
     of_size: tuple[str, ...] = ()
-    """Those of them that follow the number of ranks, if that may change."""
+    """The variables of the place that follow the number of ranks, if that may change."""
 
     @property
     def view(self) -> View:
