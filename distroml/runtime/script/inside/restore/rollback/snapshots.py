@@ -27,7 +27,7 @@ from distroml.common.host.usage import memory_in_use
 from distroml.errors import DistroMLError
 from distroml.model.layout.obstacles import NoSnapshot, Obstructed
 from distroml.runtime.script.inside.injected.line import DIRECTORY
-from distroml.runtime.script.inside.restore.rollback import placement, plans
+from distroml.runtime.script.inside.restore.rollback import plans
 from distroml.runtime.script.inside.restore.rollback.arenas import keepers
 from distroml.runtime.script.inside.restore.rollback.arenas.arena import Arena
 from distroml.runtime.script.inside.restore.rollback.blobs.tensors import (
@@ -35,8 +35,9 @@ from distroml.runtime.script.inside.restore.rollback.blobs.tensors import (
     Captured,
     trained_blobs,
 )
+from distroml.runtime.script.inside.restore.rollback.network import placement
 from distroml.runtime.script.inside.restore.rollback.network.peers import Meeting, Network, Peers
-from distroml.runtime.script.inside.restore.rollback.placement import Transfers
+from distroml.runtime.script.inside.restore.rollback.network.placement import Transfers
 from distroml.runtime.script.inside.restore.rollback.plans import (
     Attempt,
     Digest,

@@ -11,7 +11,8 @@ from functools import partial
 import pytest
 
 from distroml.common.host import open_files
-from distroml.runtime.script.inside.restore.rollback import placement, plans
+from distroml.runtime.script.inside.restore.rollback import plans
+from distroml.runtime.script.inside.restore.rollback.network import placement
 from distroml.runtime.script.inside.restore.rollback.network.links import Links
 from distroml.runtime.script.inside.restore.rollback.network.peers import CHILDREN, Network, Peers
 from distroml.runtime.script.inside.restore.rollback.plans import Holding, Label, Offer
