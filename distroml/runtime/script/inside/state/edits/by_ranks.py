@@ -89,6 +89,8 @@ def _follows(old: Any, new: Any, ranks: tuple[int, int]) -> bool:
         if len(old) != len(new):
             return _follows(len(old), len(new), ranks)
         return all(was == value or _follows(was, value, ranks) for was, value in pairs)
+    if type(old) is type(new) is bool:  # such as whether there are several ranks
+        return True
     if type(old) is type(new) is int:
         is_padded = abs(old - new) < max(ranks) and old % ranks[0] == new % ranks[1] == 0
         is_place = 0 <= old <= ranks[0] and 0 <= new <= ranks[1]  # in a mesh, or its size

@@ -105,7 +105,7 @@ def verdict(found: Comparison, step: int, ranks: tuple[int, int], kept_by: str) 
     if before != now:
         text = f"{_other_batch(found, step, before, now, is_same)}{how}. {_schedule(found, step, ranks[0], kept_by)}"
     else:
-        text = _same_batch(found, step, f"{now:,} samples as before{how}", is_same)
+        text = _same_batch(found, step, f"{counted(now, 'sample')} as before{how}", is_same)
     return f"{head}, {text}" + f". But {duplicates}. {_DIVIDE}" * bool(duplicates)
 
 

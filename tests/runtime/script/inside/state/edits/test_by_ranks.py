@@ -11,6 +11,7 @@ from distroml.runtime.script.inside.state.edits import by_ranks, starts
     ("old", "new", "follows"),
     [
         pytest.param(4, 3, True, id="the ranks"),
+        pytest.param(True, False, True, id="a switch"),
         pytest.param(0, 1, True, id="a place in a mesh"),
         pytest.param(251, 334, True, id="the batches of an epoch"),
         pytest.param(1004, 1002, True, id="a padded dataset"),
