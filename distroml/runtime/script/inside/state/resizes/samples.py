@@ -116,7 +116,8 @@ class Trail:
         elif last and last.is_usual and last.batches and last.batches[1] == end - count:
             self.step = last._replace(age=1)
         else:
-            self.step = self._step(samples, None, last.usual_size if last else samples.size)
+            step = self._step(samples, None, last.usual_size if last else samples.size)
+            self.step = step._replace(begun=0 if end == self.extent.length else end)
 
     def _step(self, samples: Samples, batches: tuple[int, int] | None, usual_size: int) -> Step:
         dataset_size = _length_of(getattr(self._loader(), "dataset", None))

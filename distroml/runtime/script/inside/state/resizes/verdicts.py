@@ -50,6 +50,8 @@ class Step(NamedTuple):
     """0 for a loader, and else the line of the marked iterable, or ``MODEL``."""
     age: int = 0
     """1 if it stands for the step after it, which has ended an epoch, and so has padding that depends on the ranks."""
+    begun: int = 0
+    """If it has no ``batches`` and has begun a new pass, how many batches of that it has consumed."""
 
     @property
     def is_usual(self) -> bool:

@@ -64,6 +64,13 @@ def test_the_step_before_stands_for_one_that_ends_an_epoch():
     assert (usual.is_usual, last.is_usual) == (True, False)
 
 
+def test_a_step_after_a_peek_at_the_loader_tells_how_far_its_pass_has_come():
+    trail, step = reading(1)
+    trail.add(1, None, (0, 1))
+    after_peek = step(1)
+    assert (after_peek.batches, after_peek.begun) == (None, 1)
+
+
 def test_a_step_is_taken_again_only_if_all_its_batches_were_read():
     trail, _ = reading(0)
     for first, expected in ((1, None), (2, (2, 3))):

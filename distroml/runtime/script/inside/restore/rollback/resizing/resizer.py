@@ -176,10 +176,14 @@ def _read_again(resize: Resize) -> tuple[Step | None, Fraction]:
     """Return the old ranks' last step in this rank's batches, and how many steps' worth of samples come again."""
     old = resize.step
     moved = [(trail, share) for trail, extent, share in resize.moved if old and extent == old.extent]  # fmt: skip
-    if not (moved and old and old.batches):
+    if not (moved and old):
         samples.forget_steps()
         return None, Fraction(0)
     trail, share = moved[0]
+    if not old.batches:
+        samples.forget_steps()
+        behind = max(Fraction(0), old.begun - trail.consumed / share)
+        return None, behind * (old.extent.batch_size or 0) / max(1, old.usual_size)
     samples.forget_steps(but=trail)
     first, end = (count * share for count in old.batches)
     again = max(Fraction(0), (end - trail.consumed) / (end - first))
