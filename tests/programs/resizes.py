@@ -148,8 +148,8 @@ class Journey:
 
 
 def story_of(run: Launch) -> str:
-    """Return the lines of DistroML in a launcher's ranks."""
-    return "\n".join(re.findall(r"^distroml: (.*)$", f"{run.out}\n{run.err}", re.MULTILINE))
+    """Return the lines of DistroML in a launcher's ranks. One may begin at the end of a progress bar."""
+    return "\n".join(re.findall(r"distroml: (.*)$", f"{run.out}\n{run.err}", re.MULTILINE))
 
 
 def starts_in(outputs: list[str]) -> list[Start]:

@@ -53,7 +53,7 @@ def watch():
 
     def call(module, *arguments, **named):
         nonlocal depth
-        is_training = not depth and module.training and torch.is_grad_enabled()
+        is_training = not depth and torch.is_grad_enabled()
         if is_training and any(True for _ in module.parameters()) and not is_dry():
             if not rows:
                 hold()
