@@ -205,7 +205,7 @@ class Resized(NamedTuple):
 
     program: Program
     options: str = "--in-place"
-    """Those of ``distroml-run``."""
+    """The options of ``distroml-run``."""
     keeps_weights: bool = True
     """Whether it ends with the weights of an unbroken run, since it keeps its samples and has no dropout."""
     rows_per_sample: int = 1
