@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from torch.utils.data import BatchSampler, DataLoader
 
+from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.script.inside.injected import line
 from distroml.runtime.script.inside.injected.hooks.table import MEMORY
 from distroml.runtime.script.inside.state.resizes import shares
@@ -20,12 +21,19 @@ MAX_WRAPPERS: Final = 4
 """How deep a framework may wrap the dataset of a loader that it makes again."""
 _given: dict[int, int] = {}
 """The batch size that each dataset or batch sampler has been given, by its id."""
+_has_widened = _has_warned = False
 
 
 def clause() -> str:
-    """Return how ``--keep-batch-of`` keeps the global batch, or an empty string without that option."""
-    meant_for = os.environ.get(line.BATCH_RANKS)
+    """Return how ``--keep-batch-of`` keeps the global batch, or an empty string if it does not."""
+    meant_for = (_has_widened or not _has_warned) and os.environ.get(line.BATCH_RANKS)
     return f"its loaders keep the batch of {meant_for} ranks" if meant_for else ""
+
+
+def warn_if_unused() -> None:
+    """Say so if the option has changed no loader, once the script has made a step."""
+    if line.BATCH_RANKS in os.environ and not _has_widened:
+        _warn("the script has made no DataLoader with a batch size")
 
 
 @functools.cache
@@ -44,6 +52,8 @@ def install() -> None:
             sampler.batch_size = _widened(sampler, sampler.batch_size)
         elif sampler is None and type(size := given.get("batch_size", 1)) is int and size > 0:
             given["batch_size"] = _widened(given["dataset"], size)
+        elif sampler is not None and not _has_widened:  # or a framework may be wrapping that one
+            _warn(f"a DataLoader has its own batch sampler, a {type(sampler).__name__}")
         return plain(*bound.args, **bound.kwargs)
 
     MEMORY.steer(DataLoader, "__init__", make)
@@ -51,7 +61,8 @@ def install() -> None:
 
 def _widened(owner: Any, size: int) -> int:
     """Return the new batch size, or ``size`` if a framework only makes a widened loader again."""
-    inner = owner
+    global _has_widened
+    inner, _has_widened = owner, True
     for _ in range(MAX_WRAPPERS):
         if _given.get(id(inner)) == size:
             return size
@@ -61,3 +72,10 @@ def _widened(owner: Any, size: int) -> int:
     with suppress(TypeError):  # a list has no weak references
         weakref.finalize(owner, _given.pop, id(owner), None).atexit = False
     return size
+
+
+def _warn(reason: str) -> None:
+    global _has_warned
+    if not _has_warned and os.environ.get("RANK", "0") == "0":
+        say(f"distroml: --keep-batch-of cannot keep the global batch, since {reason}")
+    _has_warned = True

@@ -63,6 +63,7 @@ class Resizer:
 
     def end_step(self) -> None:
         """Take the samples since the last call as those of a step."""
+        widening.warn_if_unused()
         if self._inputs is not None:
             samples.end_step()
             self._loaded_step = None
