@@ -49,7 +49,7 @@ def watch():
         inputs, mask = next(filter(torch.is_tensor, leaves)), named.get("attention_mask")
         for at, row in enumerate(inputs):
             unpadded = row if mask is None else row[mask[at].bool()]
-            rows.append(zlib.crc32(unpadded.numpy(force=True).tobytes()))
+            rows.append(zlib.crc32(unpadded.double().numpy(force=True).tobytes()))
 
     def call(module, *arguments, **named):
         nonlocal depth
