@@ -129,6 +129,7 @@ class Resizer:
         old = [survey.steps[rank] for rank in sorted(survey.steps)]
         found = Comparison(old, reread, (), round(repeated * verdicts.global_batch(old)))
         self._pending = resize, found, step
+        self._next_assessed = ASSESSED_EVERY  # or the first step would wait for a snapshot's copy
         paths = {path for path in survey.trained if survey.marks.get(path) is None}
         if names := self._peers.agree({*map(spelled, paths - resize.recomputed)}, union):
             self._say(verdicts.own_variables(names, resize.old_ranks))
