@@ -168,9 +168,8 @@ class Source:
         self._saved, self._opening = saved, saved.opening
         self._preloaded = saved.preloaded
         self._must_skip = saved.must_skip
-        if (
-            saved.preloaded is not None
-        ):  # a script that has loaded its own save may have skipped more
+        # A script that has loaded its own save may have skipped more. The items of a rehearsal count, though.
+        if saved.preloaded is not None and not self._items:
             self._pass.count = saved.preloaded
         if saved.offset or self._offset:
             self._total = self._offset = self._pass.count = saved.offset

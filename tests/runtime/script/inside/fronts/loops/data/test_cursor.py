@@ -123,6 +123,18 @@ def test_a_used_cursor_goes_back_only_if_its_iterable_can_begin_again(wrapper):
         assert steps(current) == expected[5:]
 
 
+@pytest.mark.parametrize("wrapper", ["enumerate", "zip"])
+def test_an_iterator_that_a_rehearsal_has_begun_goes_on_to_a_later_place(wrapper):
+    expected, lost = steps(begin(wrapper)), begin(wrapper)
+    steps(lost, 8)
+    place, generators = pickling.dumps(lost.place()), Randomness({}).state_dict()
+    steps(warm := begin(wrapper), 2)
+    warm.rewind()
+    warm.replay(pickling.loads(place))
+    Randomness({}).load_state_dict(generators)
+    assert steps(warm) == expected[8:]
+
+
 @pytest.mark.parametrize("wrapper", ["none", "enumerate", "prefetcher"])
 @pytest.mark.parametrize(("taken", "kept"), [(1, 0), (2, 0), (3, 1), (7, 2)])
 def test_more_ranks_leave_out_no_batch_at_the_start_of_an_epoch(wrapper, taken, kept, monkeypatch):
