@@ -8,7 +8,6 @@ import re
 import secrets
 import shlex
 import signal
-import socket
 from collections import Counter, defaultdict
 from collections.abc import Callable
 from pathlib import Path
@@ -16,6 +15,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from distroml.local_cluster import free_ports
 from tests.launcher.launches import TORCHRUN, Launch, until
 from tests.programs.catalog import Program
 from tests.programs.runs import HERE, _prepare, _with_path
@@ -23,7 +23,6 @@ from tests.scripts.runs import PATIENCE_S
 
 SIZES = (4, 3, 2, 4)
 LOST_HOSTS = (3, 1)
-PORTS = range(23000, 24000)
 _RECORD = re.compile(r"^recorded step (\{.*\})$", re.MULTILINE)
 
 
@@ -70,7 +69,7 @@ class Journey:
             "DISTROML_RUN_KEY": secrets.token_hex(32),
             "DISTROML_SNAPSHOT_EVERY": "1",
         }
-        self._address = f"--master-addr 127.0.0.1 --master-port {_free_port()}"
+        self._address = f"--master-addr 127.0.0.1 --master-port {free_ports(1)[0]}"
         self._launches: list[Launch] = []
 
     def unbroken(self) -> Outcome:
@@ -182,11 +181,3 @@ def _is_protected(run: Launch) -> bool:
 def _living_hosts(run: Launch) -> int:
     with run.client() as client:
         return sum(node["status"] == "ALIVE" for node in client.nodes()["nodes"])
-
-
-def _free_port() -> int:
-    for port in PORTS:
-        with socket.socket() as probe, contextlib.suppress(OSError):
-            probe.bind(("127.0.0.1", port))
-            return port
-    raise AssertionError(f"no port in {PORTS} is free")
