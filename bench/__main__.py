@@ -44,6 +44,7 @@ BENCHMARKS = {
     "scripts": "an unmodified script: from a killed rank and from submit to the next step, beside torchrun; sending code",
     "frameworks": "an unmodified Trainer script with --in-place: from a killed rank to the next step, beside torchrun; a step without failures",
     "steps": "a script's own loop, over epochs and batches and with a 135 M model under FSDP2: a step without failures, memory, a kill and a signal with --state-dir",
+    "resize": "a marked loop with FSDP2 or DDP that loses one of three hosts and takes it back, beside a spare and a killed rank at the same size",
     "calm": "steps under 20 ms on busy cores, unmarked and marked, with every default: a step, our own processes, deepcopy and small files, beside torchrun",
     "health": "checks for corruption and slow ranks: their cost, how soon they name a faulty node, and false alarms",
     "checkpoint": "saving, the stall for it, and restoring, beside dd, memcpy, DCP, torch.save and safetensors",
@@ -161,6 +162,7 @@ def _module(name: str) -> ModuleType:
         "http": "http_reads",
         "memory": "memory.parts",
         "real": "real.parts",
+        "resize": "resize.parts",
         "steps": "steps.parts",
         "strategies": "strategies.parts",
     }
