@@ -52,3 +52,14 @@ def test_the_run_continues_to_the_bits_of_an_undisturbed_one(known, kind, launch
         at: updates[at] for at in updates if at > known.steps[kind]
     }
     assert (tmp_path / kind / "log-0.txt").read_text().split() == [*map(str, updates)]
+
+
+@pytest.mark.slow
+def test_the_run_continues_on_one_rank_instead_of_two(known, launch, tmp_path):  # noqa: F811
+    (site := tmp_path / "site").mkdir()
+    (site / "sitecustomize.py").write_text(FORKING)
+    line = f"{known.options['epochs']} --nproc-per-node 1 --accept-changes with_epochs.py"
+    continued = launch(line, "", cwd=tmp_path / "epochs", env={"PYTHONPATH": str(site)})
+    continued.exits(0)
+    assert min(updates_in(continued.out)) == known.steps["epochs"] + 1
+    assert "distroml: on 1 rank, " in continued.err
