@@ -293,6 +293,7 @@ def through(launch, tmp_path):
     [
         pytest.param("trainer", "", ("2 FAIL=12", "1"), marks=pytest.mark.integration),
         ("trainer", "STREAM=1 STEPS=20", ("2 FAIL=4", "3 KILL=1:6 FAIL=13", "3 FAIL=17", "1")),
+        ("trainer", "STREAM=1 STEPS=20", ("1 FAIL=4", "2")),
         ("trainer", "FSDP=1 SIZE=108", ("3 FAIL=8", "2")),
         ("lightning", "ACCUMULATION=2 BATCH=3", ("1 FAIL=19", "2 KILL=1:21 FAIL=33", "1")),
         ("lightning", "FSDP=1 STREAM=1 STEPS=20", ("2 FAIL=3", "2 FAIL=6", "1")),

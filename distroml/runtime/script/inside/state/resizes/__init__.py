@@ -51,12 +51,13 @@ class Resize:
     recomputed: set[object] = field(default_factory=set)
     """The paths of the variables that only the top of the epoch sets, which this rank has run for itself."""
 
-    def share(self, loader: Any) -> Fraction:
-        """Return how many batches of a framework's training loader stand for one of the old ranks'."""
+    def adopt(self, loader: Any) -> Fraction:
+        """Take note of a framework's training loader, and return how many of its batches stand for one of the old ranks'."""
+        dispatches = any(base.__name__ == "DataLoaderDispatcher" for base in type(loader).__mro__)
+        self.is_divided &= not dispatches  # rank 0 reads all samples, however many ranks there are
         inner = getattr(loader, "__dict__", {}).get("base_dataloader", loader)
         share = self.share_between(self.step.extent if self.step else Extent(), extent_of(inner))
-        dispatches = any(base.__name__ == "DataLoaderDispatcher" for base in type(loader).__mro__)
-        if dispatches and not loader.split_batches:  # rank 0 loads a batch for each rank
+        if dispatches and not loader.split_batches:  # it loads a batch for each rank
             return share * Fraction(self.old_ranks, self.new_ranks)
         return share
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from fractions import Fraction
 from typing import Final, NamedTuple
 
@@ -68,6 +68,12 @@ class Comparison(NamedTuple):
     """The first step of the new ranks."""
     repeated: int = 0
     """The number of samples that come again, since the new batches have no border where the old ranks stopped."""
+
+
+def in_order(steps: Mapping[int, Step]) -> list[Step]:
+    """Return the ranks' steps. A model's inputs do not count beside a loader, from which one rank may serve the others."""
+    ordered = [steps[rank] for rank in sorted(steps)]
+    return [step for step in ordered if step.line != MODEL] or ordered
 
 
 def global_batch(steps: Sequence[Step]) -> int:

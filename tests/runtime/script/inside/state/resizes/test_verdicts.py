@@ -85,6 +85,12 @@ def test_what_was_not_compared_is_not_called_the_same(old, text):
     assert text in said(old, [], NEXT)
 
 
+def test_the_inputs_of_ranks_that_another_serves_are_not_counted_again():
+    (loaded,), (served,) = steps("abcd"), steps("cd", line=MODEL)
+    assert verdicts.in_order({1: served, 0: loaded}) == [loaded]
+    assert verdicts.in_order({1: served}) == [served]
+
+
 def test_a_loop_without_a_loader_is_not_told_to_widen_one():
     text = said(steps("ab", "cd", line=MODEL), [], steps("ef", line=MODEL))
     assert "falls from 4 to 2 samples" in text

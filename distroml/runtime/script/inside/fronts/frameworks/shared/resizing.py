@@ -62,7 +62,7 @@ class Move:
         self._resize, self._length, (earlier, now) = resizes.current, length, batchings
         self._accumulation = now.used.accumulation
         # Only rank 0 knows the old batches if it has loaded them for all.
-        self.share: Fraction = controller.as_on_first_rank(self._resize.share(loader))
+        self.share: Fraction = controller.as_on_first_rank(self._resize.adopt(loader))
         self.kept_by = how_kept(earlier, now, self.share, names)
         if earlier is not None and self.kept_by:
             self._resize.kept_by = self.kept_by

@@ -87,7 +87,7 @@ class Resizer:
         digest, find = self._snapshots.blobs()
         own = descriptions.survey_of(self._peers.rank, decoded(find(digest)))
         survey = self._peers.agree(own, descriptions.merged)
-        self._tell(survey.obstacle, [*survey.steps.values()])
+        self._tell(survey.obstacle, verdicts.in_order(survey.steps))
 
     # --- in a start with other ranks ---
 
@@ -98,14 +98,14 @@ class Resizer:
         if obstacle := self._peers.agree(own, one_of) or move.survey.obstacle:
             return obstacle
         survey, description = move.survey, move.description
-        steps = [*survey.steps.values()]
+        steps = verdicts.in_order(survey.steps)
         self.move, resizes.current = (
             move,
             Resize(
                 old_ranks,
                 len(self._peers.ranks),
                 is_extra_rank=rank >= old_ranks,
-                step=description.step or next(iter(steps), None),
+                step=description.step if description.step in steps else next(iter(steps), None),
                 is_divided=verdicts.is_divided(steps, old_ranks),
                 differing={key for key, mark in survey.marks.items() if mark is None},
                 is_seeded_alike=description.seed == _own_seed(),
@@ -126,7 +126,7 @@ class Resizer:
             return
         survey, (own, again) = move.survey, _read_again(resize)
         reread, repeated = self._gathered(own), self._peers.agree(again, max)
-        old = [survey.steps[rank] for rank in sorted(survey.steps)]
+        old = verdicts.in_order(survey.steps)
         found = Comparison(old, reread, (), round(repeated * verdicts.global_batch(old)))
         self._pending = resize, found, step
         self._next_assessed = ASSESSED_EVERY  # or the first step would wait for a snapshot's copy
@@ -160,8 +160,7 @@ class Resizer:
             log.rank().show_inputs(inputs.note if samples.main_trail() in (None, inputs) else None)
 
     def _gathered(self, own: Step | None) -> list[Step]:
-        steps = self._peers.agree({self._peers.rank: own} if own else {}, union)
-        return [steps[rank] for rank in sorted(steps)]
+        return verdicts.in_order(self._peers.agree({self._peers.rank: own} if own else {}, union))
 
     def _why_not(self, state: State) -> Obstacle | None:
         if library := state.flat_sharding():
