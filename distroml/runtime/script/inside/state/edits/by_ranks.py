@@ -36,7 +36,7 @@ def following(
     """
 
     def follows(key: Path) -> bool:
-        at = (*key, EXTENT) if (*key, EXTENT) in old.keys() & new.keys() else key
+        at = (*key, EXTENT) if (*key, EXTENT) in old and (*key, EXTENT) in new else key
         return old[at] != new[at] and _follows(old[at], new[at], ranks)
 
     return {*filter(follows, keys)}

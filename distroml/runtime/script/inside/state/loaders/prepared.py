@@ -32,7 +32,7 @@ _OF_DISPATCHERS = (
 
 def why_not_resumable(loader: object) -> Obstacle | None:
     """Return why a replacement process could not resume an epoch of this loader, or None if it can."""
-    return why_not_trackable(loader) or why_unfit(_OF_DISPATCHERS if _dispatches(loader) else ())
+    return why_not_trackable(loader) or why_unfit(_OF_DISPATCHERS if dispatches(loader) else ())
 
 
 class PreparedEpoch:
@@ -48,7 +48,7 @@ class PreparedEpoch:
                 f"the loader's iterator is a {type(iterator).__name__}, not a generator"
             )
         self._loader, self.iterator = loader, iterator
-        self._dispatches = _dispatches(loader)
+        self._dispatches = dispatches(loader)
         self.batches = track(loader, "training", ahead=_batches_per_fetch(loader))
         self.batches.begin()
 
@@ -169,10 +169,11 @@ class PreparedEpoch:
         return parts[0] if self._loader.split_batches else module.concatenate(parts, dim=0)
 
 
-def _dispatches(loader: object) -> bool:
+def dispatches(loader: object) -> bool:
+    """Return whether rank 0 loads the batches of all ranks."""
     return any(base.__name__ == "DataLoaderDispatcher" for base in type(loader).__mro__)
 
 
 def _batches_per_fetch(loader: Any) -> int:
-    loads_for_all = _dispatches(loader) and not loader.split_batches
+    loads_for_all = dispatches(loader) and not loader.split_batches
     return loader.state.num_processes if loads_for_all else 1

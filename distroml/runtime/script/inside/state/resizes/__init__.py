@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 
 from distroml.runtime.script.inside.injected import line
 from distroml.runtime.script.inside.state.resizes import shares
-from distroml.runtime.script.inside.state.resizes.samples import Trail, extent_of
+from distroml.runtime.script.inside.state.resizes.samples import Trail
 from distroml.runtime.script.inside.state.resizes.shares import Extent
 from distroml.runtime.script.inside.state.resizes.verdicts import Step
 
@@ -50,16 +50,6 @@ class Resize:
     """The variables that their loaders have changed on that way, as the id of the owner and the name."""
     recomputed: set[object] = field(default_factory=set)
     """The paths of the variables that only the top of the epoch sets, which this rank has run for itself."""
-
-    def adopt(self, loader: Any) -> Fraction:
-        """Take note of a framework's training loader, and return how many of its batches stand for one of the old ranks'."""
-        dispatches = any(base.__name__ == "DataLoaderDispatcher" for base in type(loader).__mro__)
-        self.is_divided &= not dispatches  # rank 0 reads all samples, however many ranks there are
-        inner = getattr(loader, "__dict__", {}).get("base_dataloader", loader)
-        share = self.share_between(self.step.extent if self.step else Extent(), extent_of(inner))
-        if dispatches and not loader.split_batches:  # it loads a batch for each rank
-            return share * Fraction(self.old_ranks, self.new_ranks)
-        return share
 
     def share_between(self, old: Extent, new: Extent) -> Fraction:
         """Return how many batches of the extent ``new`` stand for one of ``old``."""

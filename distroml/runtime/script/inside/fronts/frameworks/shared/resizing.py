@@ -18,7 +18,10 @@ from distroml.runtime.script.inside.fronts.frameworks.shared.batching import (
 )
 from distroml.runtime.script.inside.injected import line
 from distroml.runtime.script.inside.state import resizes
+from distroml.runtime.script.inside.state.loaders.prepared import dispatches
+from distroml.runtime.script.inside.state.loaders.tracking import unwrapped
 from distroml.runtime.script.inside.state.resizes.samples import extent_of
+from distroml.runtime.script.inside.state.resizes.shares import Extent
 
 
 def earlier_batching() -> Batching | None:
@@ -40,7 +43,7 @@ def choose(
 
 def batch_of(loader: object) -> int:
     """Return the number of samples in a loader's batches, or 0 if it does not tell."""
-    return extent_of(getattr(loader, "__dict__", {}).get("base_dataloader", loader)).batch_size or 0
+    return extent_of(unwrapped(loader)).batch_size or 0
 
 
 class Move:
@@ -61,8 +64,9 @@ class Move:
         assert resizes.current is not None
         self._resize, self._length, (earlier, now) = resizes.current, length, batchings
         self._accumulation = now.used.accumulation
+        self._resize.is_divided &= not dispatches(loader)  # rank 0 then reads all samples
         # Only rank 0 knows the old batches if it has loaded them for all.
-        self.share: Fraction = controller.as_on_first_rank(self._resize.adopt(loader))
+        self.share: Fraction = controller.as_on_first_rank(self._share_of(loader))
         self.kept_by = how_kept(earlier, now, self.share, names)
         if earlier is not None and self.kept_by:
             self._resize.kept_by = self.kept_by
@@ -72,6 +76,15 @@ class Move:
         """Return the number of consumed batches that stands for ``taken`` old ones, and send the loaders there."""
         self._resize.taken = batches_taken(taken, self.share, self._accumulation, self._length)
         return self._resize.taken
+
+    def _share_of(self, loader: Any) -> Fraction:
+        """Return how many of a loader's batches stand for one of the old ranks'."""
+        resize = self._resize
+        old = resize.step.extent if resize.step else Extent()
+        share = resize.share_between(old, extent_of(unwrapped(loader)))
+        if dispatches(loader) and not loader.split_batches:  # it loads a batch for each rank
+            return share * Fraction(resize.old_ranks, resize.new_ranks)
+        return share
 
     def _say_last_steps(self, loader: Any, earlier: Batching) -> None:
         step, length = self._resize.step, self._length

@@ -40,11 +40,12 @@ class Move:
         self.predecessor = plans.predecessor_of(peers.rank, old_ranks)
         surveyed = plans.old_ranks_of(peers.rank, len(peers.ranks), old_ranks)
         blobs = self._transfer.outlines({self.predecessor, *surveyed})
-        self.outline = decoded(blobs[self.predecessor])
+        outlines = {rank: decoded(blob) for rank, blob in blobs.items()}
+        self.outline = outlines[self.predecessor]
         self.description = descriptions.description_in(self.outline)
-        self.positions = [pickling.loads(decoded(blobs[rank]).position)[0] for rank in surveyed]
+        self.positions = [pickling.loads(outlines[rank].position)[0] for rank in surveyed]
         """The positions of this rank's share of the old ranks."""
-        own = [descriptions.survey_of(rank, decoded(blobs[rank])) for rank in surveyed]
+        own = [descriptions.survey_of(rank, outlines[rank]) for rank in surveyed]
         self.survey = peers.agree(descriptions.merged(own), descriptions.merged)
 
     def blobs_of_start(self) -> list[Tensor]:

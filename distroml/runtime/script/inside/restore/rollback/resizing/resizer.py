@@ -94,8 +94,7 @@ class Resizer:
     def begin(self, old_ranks: int) -> Obstacle | None:
         """Prepare to load the selected snapshot of ``old_ranks``, or return why these ranks cannot."""
         move, rank = Move(self._snapshots, self._peers, old_ranks), self._peers.rank
-        own = self.obstacle or (None if log.rank().sources else NotResized.NO_SETTINGS())
-        if obstacle := self._peers.agree(own, one_of) or move.survey.obstacle:
+        if obstacle := self._peers.agree(self._own_obstacle(), one_of) or move.survey.obstacle:
             return obstacle
         survey, description = move.survey, move.description
         steps = verdicts.in_order(survey.steps)
@@ -165,6 +164,9 @@ class Resizer:
     def _why_not(self, state: State) -> Obstacle | None:
         if library := state.flat_sharding():
             return NotResized.FLAT_SHARDS(library=library)
+        return self._own_obstacle()
+
+    def _own_obstacle(self) -> Obstacle | None:
         return self.obstacle or (None if log.rank().sources else NotResized.NO_SETTINGS())
 
     def _tell(self, obstacle: Obstacle | None, steps: list[Step]) -> None:
