@@ -12,7 +12,7 @@ from distroml.launcher.console import say
 ECHO_S = 0.5
 """Signals within this time count as one: ``timeout`` and ``uv run`` repeat what the whole process group has received."""
 WARNINGS = ("SIGUSR1", "SIGUSR2")
-"""The signals with which schedulers ask all processes of a job to save."""
+"""The signals with which schedulers ask a job to save."""
 
 
 class Signalled(BaseException):
@@ -39,15 +39,26 @@ def raise_on(names: Iterable[str]) -> None:
             say(f"--signals-to-handle: {name} is not a signal that can be handled")
 
 
-def leave_to_ranks(handled: Iterable[str], keep_state: Callable[[], None] | None = None) -> None:
+def leave_to_ranks(
+    handled: Iterable[str],
+    keep_state: Callable[[], None] | None = None,
+    pass_on: Callable[[int], None] | None = None,
+) -> None:
     """Survive the ``WARNINGS`` that are not ``handled``, since the ranks would be killed with the launcher while they save."""
+    last_s: dict[int, float] = {}
 
     def handle(number: int, frame: object) -> None:
-        name, then = signal.Signals(number).name, "goes on"
+        if time.monotonic() - last_s.get(number, -math.inf) < ECHO_S:
+            return
+        last_s[number] = time.monotonic()
+        then, ranks = "goes on", "it passes on only the --signals-to-handle"
         if keep_state is not None:
             keep_state()
             then = "writes the state"
-        say(f"received {name} and {then}; it passes on only the --signals-to-handle")
+        if pass_on is not None:
+            pass_on(number)
+            ranks = "ranks with a handler for it get it too"
+        say(f"received {signal.Signals(number).name} and {then}; {ranks}")
 
     for name in set(WARNINGS) - set(handled):
         signal.signal(signal.Signals[name], handle)

@@ -69,6 +69,15 @@ def state_of(pid: int) -> str:
     return stat.state if (stat := stat_of(pid)) else ""
 
 
+def signals_of(pid: int, field: str) -> set[int]:
+    """Return the signals in a mask of ``/proc/PID/status``, such as ``SigCgt``. A process that is gone has none."""
+    match = re.search(
+        rf"^{field}:\s*(\w+)".encode(), read_proc(f"/proc/{pid}/status"), re.MULTILINE
+    )
+    mask = int(match[1], 16) if match else 0
+    return {bit + 1 for bit in range(mask.bit_length()) if mask >> bit & 1}
+
+
 def pid_space() -> str:
     """Return the kernel's boot id and this process's pid namespace, within which a pid names one process."""
     try:

@@ -55,6 +55,10 @@ class PrivateNode:
         self.keeper = Keeper(self.directory)
 
     @property
+    def supervisor_pid(self) -> int:
+        return self._supervisor.pid
+
+    @property
     def url(self) -> str:
         return f"http://{LOOPBACK}:{self._port.getsockname()[1]}"
 

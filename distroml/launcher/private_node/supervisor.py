@@ -40,6 +40,8 @@ _FOR_RANKS: Final = (
 
 Slurm and systemd signal every process of a job, but the node and its workers must survive while the ranks save.
 """
+PENDING_S: Final = 5.0
+"""How long such a signal stays pending, so that the launcher can see that it has reached all processes."""
 
 
 def main(private: Path) -> None:
@@ -69,7 +71,9 @@ def _keep_running(arguments: list[str], launcher: BinaryIO) -> bool:
     news = select.poll()
     news.register(launcher, select.POLLIN)
     node, crashes_s = _fork_node(arguments), list[float]()
+    pending_since_s: dict[int, float] = {}
     while not news.poll(POLL_MS):
+        _forget_old_signals(pending_since_s)
         if (exit_code := _reap().get(node)) is not None:
             now_s = time.monotonic()
             crashes_s = [at_s for at_s in (*crashes_s, now_s) if now_s - at_s < CRASH_WINDOW_S]
@@ -79,6 +83,14 @@ def _keep_running(arguments: list[str], launcher: BinaryIO) -> bool:
     os.kill(node, signal.SIGKILL)
     os.waitpid(node, 0)
     return True
+
+
+def _forget_old_signals(pending_since_s: dict[int, float]) -> None:
+    now_s = time.monotonic()
+    for number in signal.sigpending():
+        if now_s - pending_since_s.setdefault(number, now_s) >= PENDING_S:
+            signal.sigtimedwait([number], 0)
+            del pending_since_s[number]
 
 
 def _reap() -> dict[int, int]:
