@@ -47,10 +47,10 @@ MAX_IN_FLIGHT = 1024
 ``state.MAX_OUTSTANDING``."""
 MAX_OWN_IN_FLIGHT = 512
 """Separate limit on the node's own proposals, so that client load cannot block new generations."""
-MAX_DECISION_BYTES = 512 * 1024
+MAX_DECISION_BYTES = 1792 * 1024
 """The size limit of an encoded entry that does not come from a client.
 
-``spec.MAX_WORKERS`` ranks and as many spares, with GPUs, take up to 260 KiB.
+The largest generation of a script, with its spares, their GPUs and the longest names, takes 1.5 MiB.
 """
 RETRY = Backoff(first_s=0.5, limit_s=2.0)
 """Delays before an entry is resent to the leader, in case it was lost in transit.

@@ -35,8 +35,12 @@ from distroml.model.webhooks import Notifications
 from distroml.model.worker_groups import WorkerGroups
 from distroml.spec.names import DEFAULT_PROJECT
 
-MAX_NODES = 1024
-"""Limit on remembered nodes; the one that left or was lost earliest is evicted."""
+MAX_NODES = 2048
+"""Limit on remembered nodes; the one that left or was lost earliest is evicted.
+
+It leaves room beside ``spec.MAX_HOSTS`` for replacements, since lost nodes stay while a generation names them.
+"""
+MAX_NODES_BEFORE_LARGE_RUNS = 1024
 MAX_JOBS = 20_000
 """The limit on jobs, including finished ones, of which the oldest are evicted.
 
@@ -120,6 +124,11 @@ class ClusterState(Struct, frozen=True, kw_only=True):
     unconfirmed_restore: UnconfirmedRestore | None = None
     dropped_leftovers: dict[str, Dropped] = {}
     """Each project's totals of the leftover records that were dropped at the limits."""
+
+    @property
+    def max_nodes(self) -> int:
+        """The number of nodes that the cluster remembers at its level."""
+        return MAX_NODES if self.level >= levels.Feature.LARGE_RUNS else MAX_NODES_BEFORE_LARGE_RUNS
 
     @property
     def may_act_outside(self) -> bool:

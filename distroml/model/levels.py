@@ -19,7 +19,7 @@ from msgspec import NODEFAULT, UNSET, Struct
 from msgspec.structs import FieldInfo, asdict, astuple, replace
 
 from distroml.errors import NotBuilt
-from distroml.spec import JobSpec
+from distroml.spec import MAX_WORKERS, JobSpec
 from distroml.spec.datasets import is_free_text
 from distroml.spec.fields import declarations, structs_in
 from distroml.spec.store_urls import is_for_datasets_only
@@ -68,7 +68,8 @@ INTRODUCED: Final[dict[int, str]] = {
     "incidents keep the evidence for their verdicts, scripts get warnings, and scripts have spares",
     19: "incidents keep the code of their cause, why no restart followed and what a restart appended to, "
     "lost time runs from the last step, a script restarts early if all of its ranks wait, spares are tried in turn, "
-    "a script is warned if its ranks do not train one model, and a run grows from its memory snapshot",
+    "a script is warned if its ranks do not train one model, a run grows from its memory snapshot, "
+    "and scripts have up to 8,192 ranks in clusters of up to 2,048 nodes",
 }
 
 
@@ -194,6 +195,8 @@ class Feature:
     """After a hang, a spare is tried in the place of a host, and that restart is no strike."""
     GROWTH_FROM_MEMORY: Final = 19
     """A script that is short of hosts ends with a memory snapshot, and goes on from it with more."""
+    LARGE_RUNS: Final = 19
+    """A script can have more than 1,024 ranks, the cluster more than 1,024 nodes, and the leader relays all ranks' keys."""
 
 
 COMMANDS: Final[dict[str, int]] = {
@@ -645,6 +648,9 @@ def _needs(spec: JobSpec) -> list[_Requirement]:
         needs.append(_Requirement("resources.gpus_per_worker", Feature.GPU_ASSIGNMENT))
     if spec.script is not None and spec.resources.spares:
         needs.append(_Requirement("resources.spares", Feature.SCRIPT_SPARES))
+    for name in ("workers", "nodes"):
+        if getattr(spec.resources, name) > MAX_WORKERS:
+            needs.append(_Requirement(f"resources.{name}", Feature.LARGE_RUNS, is_value=True))
     if spec.script is None and spec.environment is not None:
         needs.append(_Requirement("environment", Feature.ADAPTER_ENVIRONMENTS))
     if spec.distributed.reduction == "fast" and spec.distributed.kind in ("zero", "fsdp", "hsdp"):

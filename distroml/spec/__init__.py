@@ -40,6 +40,8 @@ from distroml.spec.fields.job import (
     OptionValue,
 )
 from distroml.spec.fields.sections import (
+    MAX_HOSTS,
+    MAX_SCRIPT_RANKS,
     MAX_WORKERS,
     Checkpointing,
     Compression,
@@ -60,10 +62,12 @@ from distroml.spec.strategies import with_plain_compression
 __all__ = [
     "DATASET_OPTIONS",
     "MAX_COMMAND_CHARACTERS",
+    "MAX_HOSTS",
     "MAX_OPTIONS",
     "MAX_PATH_CHARACTERS",
     "MAX_PATTERNS",
     "MAX_PRIORITY",
+    "MAX_SCRIPT_RANKS",
     "MAX_VARIABLES",
     "MAX_WORKERS",
     "MODEL_OPTIONS",

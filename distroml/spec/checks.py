@@ -13,7 +13,7 @@ from distroml.common.text.lookalikes import lookalike
 from distroml.common.text.suggestions import MAX_SHOWN, field_types, meant
 from distroml.errors import InvalidSpec, NotBuilt
 from distroml.spec.datasets import check_dataset, check_transform, dataset_text, is_built_in
-from distroml.spec.fields.sections import ALIASES, METHODS, SCHEDULES, STRATEGIES
+from distroml.spec.fields.sections import ALIASES, MAX_WORKERS, METHODS, SCHEDULES, STRATEGIES
 from distroml.spec.gpus import VISIBLE_GPUS, model_words
 from distroml.spec.health import ON_DIVERGENCE, check_health
 from distroml.spec.node_labels import check_selector, check_topology
@@ -135,6 +135,7 @@ def check(spec: JobSpec) -> None:
 
         check_container(spec)
     check_script(spec)
+    _check_size(spec)
     check_tracking(spec.tracking)
     check_selector(spec.node_selector)
     _check_backend(spec)
@@ -223,6 +224,14 @@ def _check_store(spec: JobSpec) -> None:
             "checkpointing.replicas is for the store 'local', whose copies the nodes keep; leave it out "
             "with a store of another kind.",
             field="checkpointing.replicas",
+        )
+
+
+def _check_size(spec: JobSpec) -> None:
+    if spec.script is None and (workers := spec.resources.workers) > MAX_WORKERS:
+        raise InvalidSpec(
+            f"resources.workers must be at most {MAX_WORKERS}, not {workers}; only a job with a script can have more.",
+            field="resources.workers",
         )
 
 

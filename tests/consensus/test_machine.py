@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from distroml.consensus import state
-from distroml.consensus.handlers import change, checkpoints, jobs, nodes
+from distroml.consensus.handlers import change, checkpoints, jobs
 from distroml.consensus.state import ClusterState, decode_state, encode_state
 from distroml.model import (
     TERMINAL,
@@ -33,7 +33,7 @@ from distroml.model.commands.images import PinImage
 from distroml.model.commands.voters import AddVoter, RemoveVoter
 from distroml.model.nodes.locations import Location
 from distroml.model.nodes.loose_files import Directory, LooseKind
-from distroml.spec import Checkpointing, InitFrom
+from distroml.spec import Checkpointing, InitFrom, convert_spec
 from tests.builders import (
     Log,
     checkpoint,
@@ -448,10 +448,24 @@ def test_a_restarted_node_supersedes_its_earlier_self() -> None:
 
 
 class TestManyNodes:
+    @pytest.mark.parametrize(("level", "error"), [(18, "too-many-requests"), (19, "")])
+    def test_the_limit_rises_only_with_the_level(self, level: int, error: str) -> None:
+        log = Log(level=level)
+        log.ok(node("a"))
+        full = {f"n{number}": log.state.nodes["a"] for number in range(1024)}
+        log.state = msgspec.structs.replace(log.state, nodes=full)
+        assert (log(node("b")).outcome.error or "") == error
+
+    @pytest.mark.parametrize("resources", [{"workers": 1025}, {"nodes": 1025}])
+    def test_a_larger_script_waits_for_the_level(self, resources: dict[str, int]) -> None:
+        spec = convert_spec({"script": "python train.py", "resources": resources})
+        assert levels.beyond(18, spec) == f"resources.{next(iter(resources))}"
+        assert levels.beyond(19, spec) is None
+
     def test_the_one_that_has_been_gone_for_longest_makes_room(
         self, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setattr(nodes, "MAX_NODES", 3)
+        monkeypatch.setattr(ClusterState, "max_nodes", 3)
         log = Log()
         for name in "abc":
             log.ok(node(name))
@@ -467,7 +481,7 @@ class TestManyNodes:
     def test_a_drained_node_that_runs_makes_room_last(
         self, level: int, order: str, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setattr(nodes, "MAX_NODES", 3)
+        monkeypatch.setattr(ClusterState, "max_nodes", 3)
         log = Log(level=level)
         statuses = {"a": NodeStatus.DRAINING, "b": NodeStatus.LOST, "c": NodeStatus.LEFT}
         for name, status in statuses.items():
@@ -480,7 +494,7 @@ class TestManyNodes:
     def test_a_node_whose_rank_may_still_run_is_not_forgotten(
         self, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setattr(nodes, "MAX_NODES", 1)
+        monkeypatch.setattr(ClusterState, "max_nodes", 1)
         log = Log()
         log.ok(node("a"))
         log.ok(submit("job-1"))

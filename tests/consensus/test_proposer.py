@@ -15,7 +15,7 @@ from distroml.consensus import proposer as module
 from distroml.consensus.proposer import MAX_DECISION_BYTES, Proposer
 from distroml.consensus.transport.peers import Channel
 from distroml.errors import InvalidSpec, NotBuilt, OutcomeUnknown, TooManyRequests, Unavailable
-from distroml.model import Cause, FailureKind, NodeStatus, levels
+from distroml.model import Cause, FailureKind, Member, NodeStatus, levels
 from distroml.model import commands as c
 from distroml.model.commands import (
     Entry,
@@ -26,7 +26,9 @@ from distroml.model.commands import (
     decode_entry,
     encode_entry,
 )
-from distroml.spec import MAX_WORKERS
+from distroml.model.nodes.locations import Location
+from distroml.runtime.coordinator.lifecycle.planned.spares import MAX_IDLE_SPARES
+from distroml.spec import MAX_HOSTS, MAX_SCRIPT_RANKS
 from tests.builders import fail, form, members, node, submit
 from tests.consensus.live import until
 
@@ -400,10 +402,18 @@ class TestLevels:
 
 class TestSize:
     async def test_the_largest_generation_with_the_longest_names_fits(self, world: World) -> None:
-        names = [f"{number:0>63}" for number in range(7)]
-        where = members(*(names[rank % 7] for rank in range(MAX_WORKERS)), incarnation=2**40)
-        ranks, gpus = tuple(range(MAX_WORKERS)), ("GPU-" + "0" * 36,) * 2 * MAX_WORKERS
-        lists = {"spares": where, "joining": ranks, "owners": ranks, "gpus": gpus}
+        names = [f"{number:0>63}" for number in range(MAX_HOSTS)]
+        ranks = tuple(range(MAX_SCRIPT_RANKS))
+        where = tuple(Member(rank, rank, names[rank % MAX_HOSTS], 2**40) for rank in ranks)
+        gpus = ("GPU-" + "0" * 36,) * (MAX_SCRIPT_RANKS + MAX_IDLE_SPARES)
+        locations = dict.fromkeys(names, Location(*["l" * 63] * 3))
+        lists = {
+            "spares": where[:MAX_IDLE_SPARES],
+            "joining": ranks,
+            "owners": ranks,
+            "gpus": gpus,
+            "locations": locations,
+        }
         task = world.propose(form("job-1", 2**31, where, resume_step=2**60, **lists))
         await until(lambda: world.raft.taken or task.done(), "the entry")
         assert len(world.raft.taken[0]) < MAX_DECISION_BYTES
@@ -418,7 +428,7 @@ class TestSize:
             last_lines=("l" * 400,) * 20,
         )
         command = fail(
-            "job-1", 1, cause=cause, collateral=tuple(range(MAX_WORKERS)), reason="r" * 500
+            "job-1", 1, cause=cause, collateral=tuple(range(MAX_SCRIPT_RANKS)), reason="r" * 500
         )
         world.propose(command)
         await until(lambda: world.raft.taken, "the entry")

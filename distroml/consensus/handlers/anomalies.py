@@ -22,7 +22,7 @@ from distroml.consensus.handlers.change import (
 )
 from distroml.consensus.handlers.marks import marked
 from distroml.consensus.handlers.rollbacks import as_far_as_verified, rolled_back, withdrawn
-from distroml.consensus.state import MAX_INCIDENTS, MAX_NODES, ClusterState
+from distroml.consensus.state import MAX_INCIDENTS, ClusterState
 from distroml.model import ASSIGNED, Cause, Generation, Incident, Job, JobStatus
 from distroml.model.commands.health import RecordAnomaly
 from distroml.model.jobs.health import (
@@ -280,7 +280,7 @@ def with_run_health(
     if firsts or (job.generation is None and audit_interval(job.spec) > 1):
         firsts = {member.node: generation.number for member in generation.members} | firsts
         # Pools keep adding node names. Dropping the table only makes a rollback go further back.
-        firsts = firsts if len(firsts) <= 2 * MAX_NODES else {}
+        firsts = firsts if len(firsts) <= 2 * state.max_nodes else {}
     if job.checked or firsts:
         job = replace(job, checked=replace(job.health, moving=(), first_generations=firsts))
     return job, replace(generation, health=run)

@@ -10,7 +10,7 @@ from distroml.consensus.handlers.change import Change, Context, Handlers, Refuse
 from distroml.consensus.handlers.folders import with_commits_lost
 from distroml.consensus.handlers.host_failures import with_gpus_readmitted
 from distroml.consensus.handlers.loose_files import without_only_copies_on, without_unconfirmable
-from distroml.consensus.state import MAX_NODES, ClusterState
+from distroml.consensus.state import ClusterState
 from distroml.model import GONE, Node, NodeStatus
 from distroml.model import commands as c
 from distroml.model.commands.cluster import LocateNode, RemoveNode
@@ -26,7 +26,7 @@ def _register_node(state: ClusterState, context: Context, command: c.RegisterNod
     if known is not None and known.incarnation > command.incarnation:
         raise Refused("stale-proposer", f"{command.name} has a newer incarnation")
     nodes, proposers = state.nodes, state.proposers
-    if known is None and len(nodes) >= MAX_NODES:
+    if known is None and len(nodes) >= state.max_nodes:
         gone = _longest_gone(state)
         nodes = {name: node for name, node in nodes.items() if name != gone}
         proposers = {name: record for name, record in proposers.items() if name != gone}
@@ -146,7 +146,7 @@ def _longest_gone(state: ClusterState) -> str:
     if not unused:
         raise Refused(
             "too-many-requests",
-            f"the cluster has {MAX_NODES} nodes, and none that is gone can be forgotten.",
+            f"the cluster has {state.max_nodes} nodes, and none that is gone can be forgotten.",
         )
     return min(unused, key=lambda node: (node.changed_at, node.name)).name
 

@@ -133,7 +133,7 @@ class LinkLimits(msgspec.Struct, frozen=True, kw_only=True):
     frame_timeout_s: float = 30.0
     """Time within which a complete frame must arrive; a trickle of bytes does not count as a sign of
     life."""
-    pending_handshakes: int = 1024
+    pending_handshakes: int = 4096
     """Accepted connections that have not yet identified themselves. All learners may dial at once, on both lanes."""
 
 

@@ -11,7 +11,7 @@ from typing import Final
 
 from distroml.consensus.transport.frames import Address, Hello
 
-MAX_LEARNERS: Final = 2048
+MAX_LEARNERS: Final = 4096
 """The table's capacity: twice the state's node limit, since departed learners stay for a while."""
 FORGET_S: Final = 600.0
 """The time after which a disconnected learner is removed. It may rejoin as a new one."""

@@ -200,7 +200,11 @@ class PeerLinks:
         """Start listening and dialing. Raises OSError if the address cannot be bound."""
         loop = asyncio.get_running_loop()
         self._server = await loop.create_server(
-            self._accept, self.listen.host, self.listen.port, reuse_address=True
+            self._accept,
+            self.listen.host,
+            self.listen.port,
+            reuse_address=True,
+            backlog=self.limits.pending_handshakes,
         )
         if self.listen.port == 0:
             bound = self._server.sockets[0].getsockname()

@@ -23,7 +23,7 @@ from msgspec import Struct
 from distroml.common.lru import trim
 from distroml.consensus.state import ClusterState
 from distroml.model import TERMINAL, Job
-from distroml.spec import MAX_WORKERS
+from distroml.spec import MAX_SCRIPT_RANKS
 
 MAX_NAME_CHARS: Final = 128
 MAX_OPEN: Final = 16
@@ -43,7 +43,7 @@ BarrierName = Annotated[str, msgspec.Meta(min_length=1, max_length=MAX_NAME_CHAR
 BarrierValue = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
 _Text = Annotated[str, msgspec.Meta(min_length=1, max_length=255)]
 _Count = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
-_Ranks = Annotated[tuple[_Count, ...], msgspec.Meta(max_length=MAX_WORKERS)]
+_Ranks = Annotated[tuple[_Count, ...], msgspec.Meta(max_length=MAX_SCRIPT_RANKS)]
 
 
 class RunGeneration(Struct, frozen=True, array_like=True, gc=False):

@@ -11,9 +11,10 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import islice
 
 from distroml.runtime.control.protocol import address_key
+from distroml.spec import MAX_SCRIPT_RANKS
 
-MAX_KEYS = 4 * 1024
-"""The most keys stored per generation. Gloo publishes one per rank."""
+MAX_KEYS = 2 * MAX_SCRIPT_RANKS
+"""The most keys stored per generation. Gloo publishes one per rank, and so does the worker of a script."""
 MAX_PART_BYTES = 1024 * 1024
 """The size limit of the keys sent to a worker in one frame. A larger key is sent alone.
 

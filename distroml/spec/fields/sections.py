@@ -12,6 +12,10 @@ from distroml.spec.fields import Scope, Since
 from distroml.spec.names import MAX_REFERENCE_CHARACTERS
 
 MAX_WORKERS: Final = 1024
+"""The most ranks of a job without a script, and the most spares that a job can ask for."""
+MAX_SCRIPT_RANKS: Final = 8192
+MAX_HOSTS: Final = 1280
+"""The most hosts of one job at a time, including those that wait as spares."""
 MAX_COPIES: Final = 4
 MAX_INTERVAL_STEPS: Final = 1_000_000
 MAX_ROUND_STEPS: Final = 2000
@@ -69,8 +73,9 @@ class Resources(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
         int,
         Meta(
             ge=1,
-            le=MAX_WORKERS,
-            description="number of workers; all of them start or none, unless min_workers is set",
+            le=MAX_SCRIPT_RANKS,
+            description="number of workers, at most 1024 without a script; all of them start or none, unless min_workers "
+            "is set",
         ),
         Scope.BOTH,
     ] = 1
@@ -79,7 +84,7 @@ class Resources(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
             int,
             Meta(
                 ge=1,
-                le=MAX_WORKERS,
+                le=MAX_SCRIPT_RANKS,
                 description="minimum number of workers to run with when too few slots are free; null: the value of workers",
             ),
         ]
@@ -108,7 +113,7 @@ class Resources(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
         int,
         Meta(
             ge=1,
-            le=MAX_WORKERS,
+            le=MAX_HOSTS,
             description="number of nodes to spread a script's workers over, if that many have free slots; more are used if "
             "needed. An explicit 1 sets one_node, unless all fields of resources are written out or no node could "
             "hold the job",

@@ -6,7 +6,7 @@ import pytest
 import yaml
 
 from distroml.consensus.raft.types import MAX_VOTERS
-from distroml.consensus.state import MAX_NODES
+from distroml.consensus.state import MAX_NODES_BEFORE_LARGE_RUNS
 from distroml.deploy.kubernetes.__main__ import run, secrets
 from distroml.deploy.kubernetes.scaling import MAX_LEARNERS, learner_name
 from distroml.errors import ConfigError
@@ -27,7 +27,7 @@ def test_learners_get_nothing_with_which_to_pass_for_the_api_or_an_admin(tmp_pat
 
 @pytest.mark.slow
 def test_as_many_learners_as_a_cluster_holds_find_their_keys_in_secrets_that_fit(tmp_path):
-    assert MAX_LEARNERS == MAX_NODES - MAX_VOTERS
+    assert MAX_LEARNERS == MAX_NODES_BEFORE_LARGE_RUNS - MAX_VOTERS
     secrets(tmp_path, namespace="n" * 63, learners=MAX_LEARNERS)
     made = yaml.safe_load((tmp_path / "kustomization.yaml").read_text())["secretGenerator"]
     files = {one["name"]: one["files"] for one in made}

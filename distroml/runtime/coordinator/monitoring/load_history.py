@@ -18,7 +18,7 @@ MEANS: Final = 288
 """The number of averages retained, covering one day."""
 MAX_REPORT_AGE_S: Final = 15.0
 """The age above which a report is not sampled. Relayed reports arrive up to 10 s late."""
-MAX_NODES: Final = 1024
+MAX_NODES: Final = 2048
 
 _GIB: Final = 2**30
 _LARGEST_HALF: Final = 65_504

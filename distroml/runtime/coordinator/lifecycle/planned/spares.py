@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence, Set
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -21,6 +22,9 @@ from distroml.runtime.coordinator.scheduling.placement import Placement, place_g
 from distroml.runtime.coordinator.scheduling.topology.hosts import Host
 from distroml.runtime.coordinator.scheduling.topology.wishes import topology_request_of
 
+MAX_IDLE_SPARES: Final = 2048
+"""The most idle slots of a ``distroml-run`` that get a spare, so that its generation fits into one log entry."""
+
 
 def wanted(turn: Turn, job: Job, allowed: int) -> int:
     """Return how many spares a script should have, of which it has asked for ``allowed`` within its quota.
@@ -28,7 +32,7 @@ def wanted(turn: Turn, job: Job, allowed: int) -> int:
     Under ``distroml-run``, every idle slot gets one. Ranks that must move get one each beyond the quota, as an adapter's do.
     """
     if turn.settings.whole_nodes and job.spec.standby:
-        return sum(view.node.slots for view in turn.survey.views.values())
+        return min(sum(view.node.slots for view in turn.survey.views.values()), MAX_IDLE_SPARES)
     return max(allowed, len(to_rehearse(turn, job)))
 
 
