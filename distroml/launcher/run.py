@@ -26,7 +26,8 @@ from distroml.launcher.ranks.commands import greeting_for
 from distroml.launcher.ranks.logs import Logs
 from distroml.launcher.ranks.server import RankServer
 from distroml.launcher.ranks.suspension import Suspension
-from distroml.launcher.signals import Signalled
+from distroml.launcher.ranks.warnings import WarningRelay
+from distroml.launcher.signals import Signalled, leave_to_ranks
 from distroml.launcher.story.recorder import Recorder
 from distroml.launcher.story.teller import Teller
 from distroml.runtime.script.inside.fronts.loops.stored.reading import text_in
@@ -77,6 +78,9 @@ class Run:
             on_end=node.keeper.mend,
             on_warning=self._teller.warn,
         )
+        if "SLURM_JOB_ID" in host.environ:  # there the launcher stands in for the script
+            relay = WarningRelay(self._ranks.running, node.supervisor_pid)
+            leave_to_ranks(line.signals_to_handle, state.warn if state else None, relay.pass_on)
         # Start the node last: if another host has already submitted the job, its workers connect at once.
         self._settings = options.node_settings(line, host.ranks)
         port = line.extra.get("dashboard_port", 0)

@@ -24,6 +24,8 @@ from distroml.runtime.script.inside.injected.hooks.table import MEMORY
 from distroml.runtime.training import torch_compat
 
 HELD: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
+WARNINGS: Final = (signal.SIGUSR1, signal.SIGUSR2)
+"""The signals at which the launcher saves the state. A script without a handler for them trains on."""
 POLL_S: Final = 0.01
 
 
@@ -64,6 +66,10 @@ class Signals:
             return
         for number in HELD:
             present = signal.getsignal(number)
+            if number in WARNINGS and present is signal.SIG_DFL and number not in self._native:
+                MEMORY.note("stop-signals", STEERS)
+                signal.signal(number, signal.SIG_IGN)
+                continue
             is_ours = present is self._holders.get(number) and self._is_holding
             if not (is_ours or present in (None, signal.SIG_IGN) or number in self._native):
                 holder = present if isinstance(present, _Holder) else _Holder(self, present)
