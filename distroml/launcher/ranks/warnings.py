@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import queue
 import threading
 import time
 from collections.abc import Callable, Iterable
@@ -26,15 +27,20 @@ class WarningRelay:
 
     def __init__(self, running: Callable[[], Iterable[int]], bystander: int) -> None:
         self._running, self._bystander = running, bystander
+        self._received: queue.SimpleQueue[int] = queue.SimpleQueue()
+        threading.Thread(target=self._run, name="warnings", daemon=True).start()
 
     def pass_on(self, number: int) -> None:
         """Deliver a warning in the background. A signal's handler may call this."""
-        threading.Thread(target=self._deliver, args=(number,), name="warning", daemon=True).start()
+        self._received.put(number)
+
+    def _run(self) -> None:
+        while number := self._received.get():
+            time.sleep(ECHO_S)  # Slurm signals one process after the other
+            if number not in signals_of(self._bystander, "ShdPnd"):
+                self._deliver(number)
 
     def _deliver(self, number: int) -> None:
-        time.sleep(ECHO_S)  # Slurm signals one process after the other
-        if number in signals_of(self._bystander, "ShdPnd"):
-            return
         for pid in self._running():
             if number in signals_of(pid, "SigCgt") | signals_of(pid, "SigBlk"):
                 # Not its group: under srun, the workers of its data loaders would get none either.

@@ -38,6 +38,7 @@ from distroml.runtime.script.worker.processes.descendants import (
 from distroml.runtime.script.worker.processes.generation_lock import GenerationLock
 from distroml.runtime.script.worker.processes.launcher_link import LogFiles
 from distroml.runtime.script.worker.processes.same_path import View
+from distroml.runtime.script.worker.processes.standby import warned
 from distroml.runtime.script.worker.processes.standby.priority import MAX_YIELDING_S, Yielding
 from distroml.runtime.script.worker.processes.torchrun_env import LATE, OF_PLACE
 from distroml.runtime.script.worker.progress import pipe
@@ -211,6 +212,7 @@ class Program:
         self._pending_messages: list[News] = []
         self._gate: int | None = None
         self._exit_code: int | None = None
+        self._warnings_before = warned.so_far()
         self._yielding: Yielding | None = None
 
     @property
@@ -450,10 +452,17 @@ class Program:
         self.close()
 
     def exit_code(self) -> int | None:
-        """Return the exit code (negative for a signal), or None while the process is running."""
+        """Return the exit code (negative for a signal), or None while the process is running.
+
+        A standby process that has handled a scheduler's warning is killed first, so that another replaces it.
+        """
         if self._exit_code is None:
+            is_held = self._gate is not None
+            if is_spoiled := is_held and warned.has_handled_one(self.pid, self._warnings_before):
+                self.stop_yielding()
+                send(self.tree(), signal.SIGKILL)
             with contextlib.suppress(ChildProcessError):
-                pid, status = os.waitpid(self.pid, os.WNOHANG)
+                pid, status = os.waitpid(self.pid, 0 if is_spoiled else os.WNOHANG)
                 if pid:
                     self._exit_code = os.waitstatus_to_exitcode(status)
         return self._exit_code
