@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import re
 import subprocess
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Final
 
 from msgspec import Struct
@@ -15,6 +17,8 @@ from distroml.errors import ConfigError, Unavailable
 COMMAND_TIMEOUT_S: Final = 120.0
 _GPU_COUNT: Final = re.compile(r"(?:^|,)gpu:(?:[^:,(]+:)?(\d+)")
 """The pattern of GPU counts in GRES strings, such as ``gpu:4`` or ``nic:1,gpu:a100:2(IDX:0,3)``."""
+_INCLUDE: Final = re.compile(r"^[ \t]*include[ \t]+(\S+)", re.IGNORECASE | re.MULTILINE)
+_MAX_INCLUDE_DEPTH: Final = 8
 _WITHOUT_PROCESSES: Final = frozenset(
     {
         *("BOOT_FAIL", "CANCELLED", "COMPLETED", "DEADLINE", "FAILED", "NODE_FAIL"),
@@ -61,6 +65,28 @@ def addresses(allocation: Allocation) -> dict[str, str]:
     return dict(re.findall(r"^NodeName=(\S+).*? NodeAddr=(\S+)", lines, re.MULTILINE))
 
 
+def address_of(host: str, environ: Mapping[str, str]) -> str:
+    """Return one host's address, or its name if Slurm has none. Unlike scontrol, sinfo does not fetch all hosts for that."""
+    command = "sinfo", "--all", "--noheader", "--Node", f"--nodes={host}", "--format=%o"
+    return next(iter(call(*command, environ=environ).split()), host)
+
+
+def configuration(path: Path) -> str:
+    """Return the text of ``slurm.conf``, with the files that it includes and without comments.
+
+    Raises:
+        OSError: one of them cannot be read, or they include each other.
+    """
+
+    def read(file: Path, depth: int) -> str:
+        if depth > _MAX_INCLUDE_DEPTH:
+            raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), str(file))
+        text = re.sub(r"#.*", "", file.read_text(errors="replace"))
+        return _INCLUDE.sub(lambda named: read(path.parent / named[1], depth + 1), text)
+
+    return read(path, 0)
+
+
 def gpus(allocation: Allocation) -> Gpus:
     """Return the GPU counts that Slurm granted, regardless of which option requested them."""
     lines = call("scontrol", "--details", "--oneliner", "show", "job", allocation.job_id)
@@ -104,7 +130,9 @@ def call(
 ) -> str:
     """Run one of Slurm's commands, and return its output. Raise Unavailable if it is missing, fails or hangs."""
     # A user's default filters, such as SQUEUE_PARTITION, would hide a job that runs.
-    plain = {name: text for name, text in environ.items() if not name.startswith("SQUEUE_")}
+    plain = {
+        name: text for name, text in environ.items() if not name.startswith(("SQUEUE_", "SINFO_"))
+    }
     try:
         result = subprocess.run(
             command,

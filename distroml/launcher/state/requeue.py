@@ -22,7 +22,7 @@ PARTS_S: Final = timing.MARGIN_S / 2
 def warn_if_refused(environ: Mapping[str, str]) -> None:
     """Say at the start, and not only hours later, that Slurm will not requeue this job."""
     if shutil.which("scontrol", path=environ.get("PATH")) is None:
-        say("--requeue will fail, since Slurm's scontrol is missing here; in a container, mount it, or chain jobs with --dependency=singleton")  # fmt: skip
+        say("--requeue will fail, since Slurm's scontrol is missing here; for a container, let the batch script requeue the job, as docs/run/schedulers.md shows")  # fmt: skip
     elif not scheduler.may_requeue(environ):
         say("--requeue will fail, since Slurm requeues only batch jobs that allow it; add '#SBATCH --requeue'")  # fmt: skip
 

@@ -15,6 +15,7 @@ from distroml.errors import Unavailable
 from distroml.runtime.script.inside import deadline
 
 COMMAND_TIMEOUT_S: Final = 20.0
+DEFAULT_KILL_WAIT_S: Final = 30.0
 _TIME_LEFT: Final = r"(?:(\d+)-)?(?:(\d+):)?(\d+):(\d+)"
 _ARRAY_VARIABLES: Final = (
     "SLURM_ARRAY_TASK_ID",
@@ -59,10 +60,18 @@ def announced_at(environ: Mapping[str, str]) -> float | None:
 
 
 def kill_wait_s(environ: Mapping[str, str]) -> float | None:
-    """Return Slurm's time between SIGTERM and SIGKILL, if the run is in a Slurm job."""
-    text = _ask(environ, "scontrol", "show", "config") if "SLURM_JOB_ID" in environ else ""
-    match = re.search(r"^KillWait\s*=\s*(\d+)", text, re.MULTILINE)
-    return float(match[1]) if match else None
+    """Return Slurm's time between SIGTERM and SIGKILL, if the run is in a Slurm job.
+
+    Every host needs it at the same moment, so Slurm's controller is asked only if its file cannot be read.
+    """
+    if "SLURM_JOB_ID" not in environ:
+        return None
+    try:
+        text, default_s = slurm.configuration(Path(environ["SLURM_CONF"])), DEFAULT_KILL_WAIT_S
+    except (KeyError, OSError):
+        text, default_s = _ask(environ, "scontrol", "show", "config"), None
+    values = re.findall(r'(?<!\S)KillWait\s*=\s*"?(\d+)', text, re.IGNORECASE)
+    return float(values[-1]) if values else default_s
 
 
 def may_requeue(environ: Mapping[str, str]) -> bool:

@@ -10,6 +10,7 @@ from distroml.launcher import options
 from distroml.launcher.rendezvous.options import RETURN_TIMEOUT_S, options_of
 from distroml.launcher.started_by.slurm import plan, step
 from distroml.launcher.started_by.slurm.plan import Layout, Task
+from distroml.launcher.state import scheduler
 
 VARIABLES = {
     "SLURM_JOB_ID": "41",
@@ -57,6 +58,55 @@ def test_the_first_host_of_a_list(hosts, first):
 )
 def test_only_granted_and_visible_gpus_count(changes, gpus):
     assert step.parse(VARIABLES | changes).gpus == gpus
+
+
+@pytest.mark.parametrize(
+    ("variables", "ranks"),
+    [
+        ("SLURM_GPUS_PER_TASK=4", 4),
+        ("SLURM_TRES_PER_TASK=gres:gpu:4", 4),
+        ("SLURM_TRES_PER_TASK=cpu=2,gres/gpu=4 SLURM_TRES_BIND=gres/gpu:per_task:4", 4),
+        ("SLURM_TRES_PER_TASK=gres/gpu:a100=4", 4),
+        ("SLURM_TRES_PER_TASK=cpu=2,gres/gpumem=4", 1),
+        ("SLURM_TRES_PER_TASK=gres/gpu=2 SLURM_TRES_BIND=gres/gpu:verbose,none", 1),
+        ("SLURM_GPUS_PER_TASK=2 SLURM_GPU_BIND=none", 1),
+    ],
+)
+def test_a_task_has_a_rank_for_each_gpu_of_its_own_in_each_release_of_slurm(variables, ranks):
+    own = dict(word.split("=", 1) for word in variables.split())
+    uneven = step.parse(VARIABLES | own | {"SLURM_STEP_TASKS_PER_NODE": "2,1"})
+    alone = plan.layout_of(line_of(), uneven, [task(0)])
+    assert alone is (Layout.PER_TASK if ranks > 1 else Layout.PER_HOST)
+    pair = replace(uneven, host_index=0)
+    assert plan.completed(line_of(), pair, Layout.PER_TASK, "gpu07").nproc_per_node == ranks
+
+
+@pytest.mark.parametrize(("daemon", "is_step"), [("42.0", True), ("43.0", False), ("42.batch", False)])  # fmt: skip
+def test_any_component_of_a_heterogeneous_job_is_in_its_step(monkeypatch, daemon, is_step):
+    monkeypatch.setattr(step, "_step_of_ancestors", lambda: daemon)
+    components = {"SLURM_JOB_ID_HET_GROUP_0": "41", "SLURM_JOB_ID_HET_GROUP_1": "42"}
+    assert step.current(VARIABLES | components) == (STEP if is_step else None)
+
+
+@pytest.mark.parametrize(
+    ("text", "wait_s"),
+    [
+        ("#KillWait=5\nUnkillableStepTimeout=60", 30),
+        ("MinJobAge=2 killwait = 90 # KillWait=5", 90),
+        ("Include timers.conf", 120),
+        ("include %c.conf", 7),
+        ("include slurm.conf", 7),
+    ],
+)
+def test_the_controller_is_asked_for_the_grace_period_only_if_its_file_does_not_tell(
+    tmp_path, text, wait_s
+):
+    (tmp_path / "slurm.conf").write_text(text)
+    (tmp_path / "timers.conf").write_text("KillWait=120\n")
+    (tmp_path / "scontrol").write_text("#!/bin/sh\necho 'KillWait   = 7 sec'\n")
+    (tmp_path / "scontrol").chmod(0o755)
+    environ = VARIABLES | {"PATH": str(tmp_path), "SLURM_CONF": str(tmp_path / "slurm.conf")}
+    assert scheduler.kill_wait_s(environ) == wait_s
 
 
 @pytest.mark.parametrize(

@@ -17,6 +17,7 @@ VISIBLE_GPUS: Final = (NVIDIA.visibility, AMD.visibility, INTEL.visibility)
 FIRST_RESERVED_STEP: Final = 0xFFFFFFF0
 """The step ids from here on are not srun's. One of them is the shell of ``salloc``."""
 _DAEMON: Final = re.compile(rb"slurmstepd: \[(\d+\.\w+)")
+_JOB_ID: Final = re.compile(r"SLURM_JOB_ID(_HET_GROUP_\d+)?")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -34,6 +35,7 @@ class Step:
     gpus: int = 0
     """The number of GPUs that this task sees."""
     has_gpus_per_task: bool = False
+    """Whether each task of the step has GPUs that the others do not see."""
 
     @property
     def local_tasks(self) -> int:
@@ -53,7 +55,9 @@ def current(environ: Mapping[str, str]) -> Step | None:
     step = parse(environ)
     if step is None or "TORCHELASTIC_RUN_ID" in environ or _is_typed_in_a_shell(environ):
         return None
-    return step if _step_of_ancestors() in ("", f"{step.job_id}.{step.step_id}") else None
+    # In a heterogeneous job, SLURM_JOB_ID is the first component's, while each daemon has the id of its own.
+    names = [f"{job}.{step.step_id}" for name, job in environ.items() if _JOB_ID.fullmatch(name)]
+    return step if _step_of_ancestors() in ("", *names) else None
 
 
 def parse(environ: Mapping[str, str]) -> Step | None:
@@ -67,7 +71,7 @@ def parse(environ: Mapping[str, str]) -> Step | None:
             host_index=int(environ["SLURM_NODEID"]),
             local_index=int(environ["SLURM_LOCALID"]),
             gpus=_count_gpus(environ),
-            has_gpus_per_task="SLURM_GPUS_PER_TASK" in environ,
+            has_gpus_per_task=_has_gpus_per_task(environ),
         )
         is_consistent = 0 <= step.local_index < step.local_tasks
     except (KeyError, ValueError, IndexError):
@@ -87,6 +91,14 @@ def _count_gpus(environ: Mapping[str, str]) -> int:
     return min(
         [int(granted), *(_length(environ[name]) for name in VISIBLE_GPUS if name in environ)]
     )
+
+
+def _has_gpus_per_task(environ: Mapping[str, str]) -> bool:
+    """Read ``--gpus-per-task`` and ``--gpu-bind``. Since 23.11, Slurm lists them with those of other resources."""
+    per_task = environ.get("SLURM_TRES_PER_TASK", "")
+    is_asked = "SLURM_GPUS_PER_TASK" in environ or re.search(r"\bgres[/:]gpu[:=]", per_task)
+    binding = f"{environ.get('SLURM_TRES_BIND', '')}+gpu:{environ.get('SLURM_GPU_BIND', '')}"
+    return bool(is_asked) and not re.search(r"\bgpu:(verbose,)?none", binding)
 
 
 def _length(items: str) -> int:

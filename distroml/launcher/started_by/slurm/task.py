@@ -11,10 +11,10 @@ from dataclasses import replace
 from typing import Final
 
 from distroml.common.host import slurm
-from distroml.errors import ConfigError, DistroMLError
+from distroml.errors import DistroMLError
 from distroml.launcher.cluster import KEY_VARIABLE, Allotment, OtherCommands
 from distroml.launcher.console import say, tell
-from distroml.launcher.rendezvous.transport.keys import home_key
+from distroml.launcher.rendezvous.transport.keys import shared_key
 from distroml.launcher.started_by.relay import signals_to
 from distroml.launcher.started_by.slurm import neighbours, outcome, plan
 from distroml.launcher.started_by.slurm.plan import Layout, Task
@@ -124,17 +124,12 @@ class SlurmTask:
         extra = line.extra
         if self._environ.get(KEY_VARIABLE, "").strip() or extra.get("key_file") or extra.get("insecure"):  # fmt: skip
             return line
-        try:
-            return replace(line, extra={**extra, "key_file": str(home_key())})
-        except OSError as error:
-            raise ConfigError(
-                f"The hosts' key cannot be kept in your home directory: {error}. Set {KEY_VARIABLE}, or give --key-file."
-            ) from None
+        return replace(line, extra={**extra, "key_file": str(shared_key())})
 
     def _first_address(self) -> str:
         """Return the name of the step's first host or, if only Slurm knows that name, its address."""
         name = self._step.first_host
         if not addresses_of(name):
             with contextlib.suppress(DistroMLError):  # the rendezvous says that it does not resolve
-                return slurm.addresses(slurm.current(self._environ)).get(name, name)
+                return slurm.address_of(name, self._environ)
         return name
