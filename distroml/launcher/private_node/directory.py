@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from distroml.common.files import try_lock
+from distroml.common.host.disk.mounts import mount_of
 from distroml.common.host.disk.reserve import FULL
 from distroml.common.host.marked_processes import finished_starts, kill_marked
 from distroml.runtime.script.inside.injected.line import LAUNCHER
@@ -100,17 +101,20 @@ def can_delete_open_files(directory: Path) -> bool:
 
 
 def choose_parent(wanted: str) -> str:
-    """Return the first usable temporary directory with enough free space, or else the one with the most.
+    """Return the first local temporary directory with enough free space, or else the one with the most.
 
     ``wanted`` is tried first, and is also the result if none is writable and has a short enough path. Free space
-    matters because a node on a full disk starts no ranks.
+    matters because a node on a full disk starts no ranks. On a network file system its many file calls would load the
+    servers, and its locks may be refused.
     """
     usable = [
         parent
         for parent in (wanted, *OTHER_PARENTS)
         if len(os.fsencode(parent)) <= MAX_PARENT_BYTES and os.access(parent, os.W_OK)
     ]
-    return max(usable, key=_room_bytes, default=wanted)
+    local = (parent for parent in usable if not mount_of(parent).is_remote)
+    roomy = next((parent for parent in local if _room_bytes(parent) >= ENOUGH_BYTES), None)
+    return roomy or max(usable, key=_room_bytes, default=wanted)
 
 
 def _room_bytes(parent: str) -> int:
