@@ -13,6 +13,7 @@ from distroml.runtime.workspace.workdir.backup.stored import StoredFile
 MAX_SPANS = 1024
 """The number of save intervals remembered. A script may be many saves ahead of the stored one."""
 MAX_SETUPS = 64
+_SECOND_NS = 10**9
 
 
 class _Span(NamedTuple):
@@ -75,12 +76,20 @@ class SaveTimes:
             step = known.get(file.modified_ns, span.step if span else None)
             if step is not None:
                 return StoredSave(file.modified_ns, step)
-            is_setup = any(file.modified_ns in setup for setup in self._setups)
+            is_setup = any(
+                _may_be_within(file, setup.start, setup.stop - 1) for setup in self._setups
+            )
             if span or (file.is_named_like_a_save and not is_setup):
                 undated = undated or StoredSave(file.modified_ns, None)
         return undated
 
     def _span_of(self, file: StoredFile) -> _Span | None:
         """Return the save interval in which ``file`` was written; the earliest if several share a clock tick."""
-        spans = (span for span in self._spans if span.began_ns <= file.modified_ns <= span.ended_ns)
+        spans = (span for span in self._spans if _may_be_within(file, span.began_ns, span.ended_ns))
         return next((span for span in spans if span.is_declared or file.is_named_like_a_save), None)
+
+
+def _may_be_within(file: StoredFile, first_ns: int, last_ns: float) -> bool:
+    """Return whether a file's time fits an interval. Some file systems, such as Lustre, round it down to a second."""
+    cut_ns = 0 if file.modified_ns % _SECOND_NS else _SECOND_NS - 1
+    return first_ns - cut_ns <= file.modified_ns <= last_ns

@@ -37,6 +37,19 @@ def test_a_file_is_of_the_step_in_which_it_was_saved(path, modified_ns, expected
     assert progress.save_times.newest(stored, progress.saves) == expected
 
 
+@pytest.mark.parametrize(
+    ("modified_s", "expected"),
+    [(10, None), (19, StoredSave(19 * 10**9, None)), (20, StoredSave(20 * 10**9, 40))],
+)
+def test_a_time_that_is_cut_to_whole_seconds_still_fits(modified_s, expected):
+    times, tenth_ns = ScriptProgress().save_times, 10**8
+    times.start(102 * tenth_ns)
+    times.first_step(108 * tenth_ns)
+    times.begin(203 * tenth_ns, 40)
+    times.end(205 * tenth_ns)
+    assert times.newest([StoredFile(modified_s * 10**9, True)], {}) == expected
+
+
 def test_steps_are_counted_on_from_where_a_loop_fell_back():
     progress = ScriptProgress()
     progress.follow(7, 1.0)
