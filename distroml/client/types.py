@@ -75,6 +75,7 @@ class GenerationView(TypedDict):
     resume_step: int
     checkpoint_step: int | None
     world_size: NotRequired[int]
+    nodes: NotRequired[int]
     planned: NotRequired[bool]
     joining: NotRequired[list[int]]
     spares: NotRequired[list[str]]
@@ -2002,6 +2003,7 @@ class StacksView(TypedDict):
     standings: NotRequired[list[Standing]]
     if_stalled: NotRequired[Verdict | None]
     is_computing: NotRequired[bool]
+    position: NotRequired[str]
 
 
 class StoredItem(TypedDict):

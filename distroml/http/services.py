@@ -32,7 +32,9 @@ from distroml.http.streams.job_events import JobEvents
 from distroml.model import Checkpoint, Job
 from distroml.model.commands import AnyCommand, Outcome
 from distroml.model.datasets.dataset import DatasetVersion
+from distroml.model.jobs.evidence.replicas import Checked
 from distroml.model.jobs.evidence.stacks import Stacks
+from distroml.model.layout.protection import Protection
 from distroml.model.reports import NodeReport
 from distroml.model.trees import Entry, Tree
 from distroml.runtime.checkpoint.format.manifest import Manifest
@@ -71,6 +73,21 @@ class RaftView(Protocol):
     def healthy(self) -> bool: ...
     @property
     def reason(self) -> str: ...
+
+
+class JobSummary(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What the reports of all ranks and the history say about an active job."""
+
+    generation: int
+    step: int = 0
+    total_steps: int | None = None
+    epoch: int = 0
+    eta_s: float | None = None
+    not_finite_step: int | None = None
+    protection: Protection | None = None
+    checked: Checked | None = None
+    newest: Newest = Newest()
+    waits_for: str = ""
 
 
 class ObservedNode(Protocol):
@@ -272,6 +289,7 @@ class Inspection(Protocol):
     """
 
     async def stacks(self, job: Job, *, force: bool) -> Stacks: ...
+    async def glance(self, job: Job, *, force: bool) -> wire.Glance: ...
     async def start_exec(self, node: str, request: wire.StartExec) -> None: ...
     async def read_output(self, node: str, request: wire.ReadOutput) -> wire.Output: ...
     async def write_input(self, node: str, request: wire.WriteInput) -> wire.Written: ...
@@ -345,6 +363,18 @@ class Services(Protocol):
     def raft(self) -> RaftView: ...
     def observed(self) -> Mapping[str, ObservedNode]:
         """Return the latest report of every node, including this one."""
+        ...
+
+    async def gather_reports(self) -> None:
+        """Wait a bounded time until ``observed`` has all nodes. Only a learner of a large ``distroml-run`` lacks some."""
+        ...
+
+    def keep_reports(self) -> None:
+        """Keep ``observed`` complete for a while longer, as a stream needs it."""
+        ...
+
+    def summaries(self) -> Mapping[str, JobSummary] | None:
+        """Return the summaries of the active jobs by id, or None unless the cluster is a large ``distroml-run``."""
         ...
 
     def newest_report(self, node: str) -> NodeReport | None:

@@ -437,6 +437,7 @@ FIELDS: Final[dict[str, int]] = {
     "EndEvidence.is_at_exit": 19,
     "FailGeneration.appended": 19,
     "FinishRun.appended": 19,
+    "FormGeneration.reused": 19,
     "Generation.room_asked_at": 19,
     "GroupProgress.has_started": 19,
     "GroupProgress.pending_bytes": 19,

@@ -479,6 +479,10 @@ class NodeReport(Struct, frozen=True, gc=False, kw_only=True):
     inventory: Inventory = Inventory()
     gpus: GpuReadings | None = None
     """The latest GPU readings, or None from a node without ``nvidia-smi`` or an older node."""
+    wants_reports: bool = True
+    """Whether a learner asks the voters for the reports of all other learners."""
+    known_keys: tuple[tuple[str, int, int], ...] = ()
+    """The number of rendezvous keys that the node has of each generation, as (run id, generation, number)."""
 
     @property
     def fullest_disk(self) -> DiskFact | None:

@@ -28,6 +28,7 @@ from distroml.http.app import HttpServer
 from distroml.model import Event
 from distroml.model.commands import Entry, Outcome, first_entry
 from distroml.model.nodes.gpus import Gpu
+from distroml.model.nodes.names import LAUNCHER
 from distroml.model.reports import NodeReport, WorkerFact
 from distroml.node.condition import SelfCheck
 from distroml.node.config.checked import (
@@ -52,6 +53,8 @@ from distroml.node.features.isolation import isolate
 from distroml.node.features.tracking import tracking_sources
 from distroml.node.notices.service import Notices
 from distroml.node.registration import Registration, Reincarnate
+from distroml.node.report_demand import ReportDemand
+from distroml.node.report_intake import ReportIntake
 from distroml.node.services.api import NodeServices
 from distroml.node.services.checkpoint_files import CheckpointFiles
 from distroml.node.services.datasets import NodeDatasets
@@ -71,7 +74,6 @@ from distroml.runtime.coordinator.checkpoints.collector import Collector
 from distroml.runtime.coordinator.loop import Coordinator, CoordinatorSettings
 from distroml.runtime.coordinator.monitoring.log_clock import LogClock
 from distroml.runtime.coordinator.monitoring.observations import Observations
-from distroml.runtime.coordinator.monitoring.report_frames import Keys, content_of
 from distroml.runtime.coordinator.monitoring.report_relay import ReportRelay
 from distroml.runtime.coordinator.monitoring.worker_versions import must_reserve
 from distroml.runtime.coordinator.scheduling.queue_window import only_queues
@@ -180,6 +182,16 @@ class Composition:
             monotonic=time.monotonic,
             relays=self._relays,
         )
+        self.demand = ReportDemand(
+            config.name,
+            is_launched=LAUNCHER in os.environ,
+            placement=self._history_placement,
+            state=lambda: self.replica.state,
+            observations=self.observations,
+            agent_reads=lambda: self.supervisor.reads_reports(),
+            changed=lambda: self.reporter.kick(),
+            monotonic=time.monotonic,
+        )
         self.relay = ReportRelay(
             node=config.name,
             followers=lambda: sorted(self.voters - {self.raft.leader}),
@@ -188,6 +200,9 @@ class Composition:
             leads=lambda: self.raft.is_leader,
             state=lambda: self.replica.state,
             monotonic=time.monotonic,
+            summary=lambda: (
+                self.services.job_summaries.frame() if self.demand.is_large_run() else None
+            ),
         )
         self.history = HistoryStore(config.data_dir / "history", is_active=self._is_active)
         self.writer = HistoryWriter(self.history)
@@ -271,6 +286,7 @@ class Composition:
             links=self.links,
             nodes=lambda: self.replica.state.nodes,
             changed=self._local_change,
+            witnesses=lambda: self.voters if self.demand.is_large_run() else None,
         )
         self.notices = Notices(config, lambda: self.replica.state)
         self.supervisor = Supervisor(
@@ -359,6 +375,8 @@ class Composition:
                 inventory=lambda: self.gpus.counted(inventory.current()),
                 gpus=lambda: discovery.readings,
                 notice_s=self.notices.left_s,
+                wants_reports=self.demand.wanted,
+                known_keys=self.supervisor.known_keys,
                 data_cache_bytes=config.data_cache_bytes,
                 must_reserve=lambda: must_reserve(
                     config.name, self.replica.state, self.observations.report
@@ -418,6 +436,7 @@ class Composition:
                 proposer=self.proposer,
                 links=self.links,
                 observations=self.observations,
+                demand=self.demand,
                 history=self.history,
                 writer=self.writer,
                 replicator=self.replicator,
@@ -485,8 +504,18 @@ class Composition:
         await self.unlisted.blobs(self.replica.state)
 
     def _wire(self) -> None:
+        intake = ReportIntake(
+            voters=self.voters,
+            observations=self.observations,
+            relay=self.relay,
+            demand=self.demand,
+            summaries=self.services.job_summaries,
+            share_keys=self.supervisor.share_keys,
+            took=self._take_report,
+            has_news=self.coordinator.kick,
+        )
         self.links.subscribe(Channel.PROPOSE, self.proposer.on_forwarded)
-        self.links.subscribe(Channel.REPORT, self._take_report)
+        self.links.subscribe(Channel.REPORT, intake.on_frame)
         self.links.subscribe(Channel.BARRIER, self.barriers.on_frame)
         self.links.subscribe(Channel.HEARTBEAT, self.heartbeats.on_frame)
         self.links.subscribe(Channel.INSPECTION, self.inspection.on_frame)
@@ -589,25 +618,13 @@ class Composition:
             self.barriers.on_link(peer)
         self.coordinator.kick()
 
-    def _take_report(self, peer: str, frame: bytes) -> None:
-        body = content_of(frame)
-        if isinstance(body, Keys) and peer in self.voters:
-            self.supervisor.share_keys(body.run_id, body.generation, body.keys)
-            return
-        if not isinstance(body, bytes):
-            self.observations.refused += 1
-            return
-        received = self.observations.receive(peer, body)
-        for report in received.reports:
-            self.agreement.take(report)
-            if report.node == peer:
-                self.relay.take(report, body)
-            self.supervisor.take_peer_report(report)
-            self.port_probes.take(report)
-        if received.news:
-            self.coordinator.kick()
+    def _take_report(self, report: NodeReport) -> None:
+        self.agreement.take(report)
+        self.supervisor.take_peer_report(report)
+        self.port_probes.take(report)
 
     def _take_own_report(self, report: NodeReport) -> None:
+        self.relay.take_voter(report)
         if self.observations.take_and_compare(report).news or self._changed_locally or is_calm():
             self.coordinator.kick()
         self._changed_locally = False

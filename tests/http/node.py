@@ -26,6 +26,7 @@ from distroml.http.server.limits import HttpSettings
 from distroml.http.services import (
     Counter,
     HistoryBatch,
+    JobSummary,
     LatestMetrics,
     LogLine,
     MetricPoint,
@@ -225,7 +226,8 @@ class MemoryNode:
         self.raft_view = Raft(leader=name)
         self.reports: dict[str, Observed] = {}
         self._report_numbers = itertools.count(1)
-        self.barriers = 0
+        self.barriers = self.gatherings = 0
+        self.job_summaries: dict[str, JobSummary] | None = None
         self.behind: Callable[[], object] = lambda: None
         """Applies what others have committed and this node has not heard of."""
         self.readiness = (True, "")
@@ -257,6 +259,15 @@ class MemoryNode:
 
     def observed(self) -> Mapping[str, Observed]:
         return self.reports
+
+    async def gather_reports(self) -> None:
+        self.gatherings += 1
+
+    def keep_reports(self) -> None:
+        pass
+
+    def summaries(self) -> Mapping[str, JobSummary] | None:
+        return self.job_summaries
 
     def newest_report(self, node: str) -> NodeReport | None:
         return self.reports[node].report if node in self.reports else None

@@ -16,9 +16,14 @@ if TYPE_CHECKING:
 class ClusterCalls(Calls):
     """The ``AsyncClient`` methods for the cluster, its nodes and their GPUs."""
 
-    async def nodes(self) -> types.NodeList:
-        """List all nodes of the cluster."""
-        return await self._call("GET", "/api/cluster/nodes")
+    async def nodes(self, *, brief: bool = False) -> types.NodeList:
+        """List all nodes of the cluster.
+
+        With ``brief``, a learner of a ``distroml-run`` with more than 16 nodes may omit what other learners report.
+        """
+        return await self._call(
+            "GET", "/api/cluster/nodes", params={"brief": "true"} if brief else None
+        )
 
     async def node(self, name: str) -> types.NodeDetail:
         """Return a node's details: its disks, GPUs, certificates, workers and the incidents that started there.

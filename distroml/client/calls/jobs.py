@@ -74,23 +74,30 @@ class JobCalls(Calls):
         limit: int | None = None,
         cursor: str | None = None,
         evicted: bool = False,
+        brief: bool = False,
     ) -> types.JobList:
         """Return one page of jobs, newest first: ``{"jobs": [...], "next_cursor": ...}``.
 
-        With ``evicted``, list the finished jobs that were evicted at the cluster's limit instead.
+        With ``evicted``, list the finished jobs that were evicted at the cluster's limit instead. ``job`` explains ``brief``.
         """
         params = {
             **job_filter_params(status, name, project, group, tags),
             "limit": limit,
             "cursor": cursor,
+            "brief": "true" if brief else None,
         }
         if evicted:
             params["evicted"] = "true"
         return await self._call("GET", "/api/jobs", params=params)
 
-    async def job(self, job_id: str) -> types.JobView:
-        """Return a job's current state, including its workers and result."""
-        return await self._call("GET", job_path(job_id))
+    async def job(self, job_id: str, *, brief: bool = False) -> types.JobView:
+        """Return a job's current state, including its workers and result.
+
+        With ``brief``, a node of a ``distroml-run`` with more than 16 nodes lists only its own ranks and spares.
+        """
+        return await self._call(
+            "GET", job_path(job_id), params={"brief": "true"} if brief else None
+        )
 
     async def cancel(self, job_id: str, *, key: str | None = None) -> NoContent | types.JobView:
         """Cancel an active job immediately and return it. The result is empty if the job has since been deleted.

@@ -44,6 +44,7 @@ from distroml.model import (
     NodeStatus,
 )
 from distroml.model import commands as c
+from distroml.model.commands.reuse import restored
 from distroml.model.datasets.task_jobs import is_dataset_job
 from distroml.model.jobs.incidents import Attempt
 from distroml.model.jobs.owners import owners_problem
@@ -59,6 +60,7 @@ def _form_generation(state: ClusterState, context: Context, command: c.FormGener
     if generation.planned:
         return _plan_generation(state, context, command)
     job = current_job(state, command.job_id, before, S.QUEUED, S.RECOVERING)
+    generation = _whole(command, job)
     _check_members(state, job, generation.members)
     _check_owners(job, generation)
     job, generation = with_run_health(state, _with_gpus(state, job, generation), generation)
@@ -105,6 +107,7 @@ def _plan_generation(state: ClusterState, context: Context, command: c.FormGener
         raise Refused("wrong-status", f"the ranks of job '{job.job_id}' are about to end")
     if job.status is S.CHECKPOINTING and job.outgoing is None:
         raise Refused("wrong-status", f"job '{job.job_id}' is saving a checkpoint")
+    generation = _whole(command, job)
     _check_members(state, job, generation.members)
     _check_owners(job, generation)
     job, generation = with_run_health(state, _with_gpus(state, job, generation), generation)
@@ -116,6 +119,12 @@ def _plan_generation(state: ClusterState, context: Context, command: c.FormGener
         generation=generation,
         outgoing=job.training_generation,
     )
+
+
+def _whole(command: c.FormGeneration, job: Job) -> Generation:
+    if (generation := restored(command, job.generation)) is None:
+        raise Refused("conflict", "the generation reuses ranks that the last one does not have")
+    return generation
 
 
 def _initial_arithmetic(job: Job, level: int) -> int:
@@ -168,7 +177,8 @@ def _with_gpus(state: ClusterState, job: Job, generation: Generation) -> Job:
         return job
     _check_distinct(generation)
     used, models = state.gpus_used(), set()
-    own = (
+    joining = set(generation.joining)
+    own = set(
         job.training_generation.gpus_of_ranks
         if generation.planned and job.training_generation
         else ()
@@ -177,7 +187,7 @@ def _with_gpus(state: ClusterState, job: Job, generation: Generation) -> Job:
         if not (uuid := generation.gpu_of(member)):
             continue
         gpu = state.nodes[member.node].gpu(uuid)
-        is_new = job.status is S.QUEUED or member.rank in generation.joining
+        is_new = job.status is S.QUEUED or member.rank in joining
         if is_new and (gpu is None or not gpu.is_usable):
             raise Refused("stale-node", f"GPU {uuid} of node '{member.node}' is out of use")
         if used.get((member.node, uuid), job.job_id) != job.job_id or (is_new and uuid in own):

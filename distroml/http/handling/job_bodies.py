@@ -9,8 +9,10 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from distroml.http.services import Services
+from distroml.http.services import JobSummary, Services
+from distroml.http.views import briefs
 from distroml.http.views import jobs as views
+from distroml.http.views.positions import Facts
 from distroml.model import ACTIVE, WAITING, Job
 from distroml.model.reports import NodeReport
 from distroml.runtime.history.newest import Newest
@@ -45,6 +47,7 @@ class JobBodies:
         self._services = services
         self._kept: OrderedDict[str, _CacheEntry] = OrderedDict()
         self._size_bytes = 0
+        self._excerpt: briefs.Excerpt | None = None
 
     def of(self, job: Job, newest: Newest, *, keep: bool = True) -> bytes:
         """Return the job's view as JSON, from the cache if it is current.
@@ -73,6 +76,15 @@ class JobBodies:
                 self._keep(entry)
         return entry.body
 
+    def brief_of(self, job: Job, summary: JobSummary | None) -> bytes:
+        """Return the job's brief view as JSON, which lists only this node's ranks."""
+        services = self._services
+        if self._excerpt is None or self._excerpt.whole is not job:
+            self._excerpt = briefs.excerpt_of(job, services.name)
+        facts = _facts(job, [services.newest_report(services.name)])
+        view = briefs.brief_view(self._excerpt, facts, summary, time.time(), services.state().level)
+        return msgspec.json.encode(view)
+
     def _keep(self, entry: _CacheEntry) -> None:
         previous = self._kept.pop(entry.job.job_id, None)
         self._kept[entry.job.job_id] = entry
@@ -87,14 +99,17 @@ def _nodes_of(job: Job) -> tuple[str, ...]:
     return tuple({place.node for place in places})
 
 
-def _view(entry: _CacheEntry, reports: list[NodeReport | None], newest: Newest) -> views.JobView:
-    job, now = entry.job, time.time()
-    facts = {
+def _facts(job: Job, reports: list[NodeReport | None]) -> Facts:
+    return {
         (fact.job_id, fact.generation, (fact.spare or fact).rank, report.node): fact
         for report in filter(None, reports)
         for fact in report.workers
         if fact.job_id == job.job_id
     }
+
+
+def _view(entry: _CacheEntry, reports: list[NodeReport | None], newest: Newest) -> views.JobView:
+    job, facts, now = entry.job, _facts(entry.job, reports), time.time()
     if entry.view is not None:
         return replace(entry.view, **views.progress_of(job, facts, newest, now, entry.level))
     waiting = {job.job_id: entry.waits_for or ""}

@@ -14,7 +14,7 @@ from msgspec import Meta
 
 from distroml.errors import InvalidRequest
 from distroml.http.handling.table import Call, newest_of_all
-from distroml.http.server.limits import Read
+from distroml.http.server.limits import Brief, Read
 from distroml.http.views.jobs import JobView, facts_of, job_view
 from distroml.model import STOPPED, Job, JobStatus
 from distroml.model.jobs.selection import Selection
@@ -72,6 +72,7 @@ class ListQuery(JobsQuery, frozen=True, kw_only=True):
             description="list only jobs that were evicted at the cluster's job limit; an exact name also finds evicted jobs if no other job has it"
         ),
     ] = False
+    brief: Brief = False
     limit: Annotated[int, Meta(ge=1, le=10_000, description="jobs per page")] = 100
     cursor: Annotated[str, Meta(max_length=128, description="next_cursor of the previous page")] | (
         None

@@ -158,6 +158,8 @@ class Route(Struct, frozen=True, kw_only=True):
     """Whether the route is needed in an outage. A partitioned node then accepts its last known tokens indefinitely."""
     rate_limited: bool = True
     """Whether rate limits apply. Probes and heartbeats are exempt, as a rejection would look like a failure."""
+    reads_reports: bool = True
+    """Whether a GET route may read the reports of all nodes, which a learner of a large run first has to fetch."""
     head: bool = True
     """Whether a GET route also serves HEAD."""
 

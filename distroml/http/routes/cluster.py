@@ -21,7 +21,7 @@ from distroml.errors import (
 from distroml.http.deadlines import MAX_DEADLINE_S, deadline_of
 from distroml.http.handling.table import Access, Call, ResponseSpec, Route, json_response
 from distroml.http.server import limits
-from distroml.http.server.limits import Query, Read
+from distroml.http.server.limits import BriefRead, Query, Read
 from distroml.http.views import cluster as views
 from distroml.model import GONE, NodeStatus, levels
 from distroml.model.commands.cluster import SetNodeStatus, TransferLeadership
@@ -108,7 +108,7 @@ async def get_demand(call: Call, query: DemandQuery) -> web.StreamResponse:
     return json_response(DemandView(*result.demand, result.pool_slots, result.unsuited))
 
 
-async def get_nodes(call: Call, query: Read) -> web.StreamResponse:
+async def get_nodes(call: Call, query: BriefRead) -> web.StreamResponse:
     """List all nodes with their status and last heartbeat."""
     services = call.services
     raft = services.raft()
@@ -216,7 +216,7 @@ async def post_drain(call: Call, query: Query) -> web.StreamResponse:
         )
         outcome = await services.propose(command, call.settings.write_timeout_s)
         if not outcome.error:
-            return await get_nodes(call, Read())
+            return await get_nodes(call, BriefRead())
     raise Conflict(f"Node '{name}' changed meanwhile: {outcome.detail}")
 
 
@@ -229,7 +229,7 @@ _READS = tuple(
         tag="cluster",
         access=Access.READ,
         handler=handler,
-        query=Read,
+        query=BriefRead if handler is get_nodes else Read,
         responses=(ResponseSpec(200, summary, body),),
         stale_ok=handler is not get_workers,  # the list of workers reveals jobs
     )

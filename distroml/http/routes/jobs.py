@@ -43,7 +43,8 @@ from distroml.http.handling.writes import (
 )
 from distroml.http.routes.job_admission import admit
 from distroml.http.server import limits
-from distroml.http.server.limits import JSON_TYPE, Query, Read
+from distroml.http.server.limits import JSON_TYPE, BriefRead, Query
+from distroml.http.services import JobSummary
 from distroml.http.views import jobs as views
 from distroml.model import STOPPED, Job, JobStatus, levels
 from distroml.model.commands import CancelJob, Outcome, RemoveJob, StopJob, StopRecovering
@@ -152,20 +153,35 @@ def _stop_of(state: ClusterState, job_id: str) -> type[StopJob | StopRecovering]
 async def list_jobs(call: Call, query: ListQuery) -> web.StreamResponse:
     """List the jobs in the caller's projects, newest first. Pass ``next_cursor`` as ``cursor`` for the next page."""
     page, cursor = page_of(call, query)
+    if query.brief and call.services.summaries() is not None:
+        return _job_list([await _brief_body(call, job) for job in page], cursor)
     parts: list[bytes] = []
     rows = list(zip(page, await newest_of_all(call, page, one_of_many=True), strict=True))
     for start in range(0, len(rows), JOBS_PER_TURN):
         for job, newest in rows[start : start + JOBS_PER_TURN]:
             parts.append(call.shared.job_bodies.of(job, newest))
         await asyncio.sleep(0)
+    return _job_list(parts, cursor)
+
+
+def _job_list(parts: list[bytes], cursor: str | None) -> web.Response:
     end = b'],"next_cursor":' + msgspec.json.encode(cursor) + b"}"
     body = b'{"jobs":[' + b",".join(parts) + end
     return web.Response(body=body, content_type=JSON_TYPE)
 
 
-async def get_job(call: Call, query: Read) -> web.StreamResponse:
+async def get_job(call: Call, query: BriefRead) -> web.StreamResponse:
     """Return a job with its status, progress, workers and latest metrics."""
+    if query.brief and call.services.summaries() is not None:
+        return web.Response(body=await _brief_body(call, job_of(call)), content_type=JSON_TYPE)
     return await job_response(call, job_of(call))
+
+
+async def _brief_body(call: Call, job: Job) -> bytes:
+    summary = (call.services.summaries() or {}).get(job.job_id)
+    if job.terminal:
+        summary = JobSummary(generation=job.generation_number, newest=await newest_of(call, job))
+    return call.shared.job_bodies.brief_of(job, summary)
 
 
 # --- shared ------------------------------------------------------------------------------------------------------
@@ -229,7 +245,7 @@ ROUTES = (
         tag="jobs",
         access=Access.READ,
         handler=get_job,
-        query=Read,
+        query=BriefRead,
         responses=(_JOB,),
     ),
     Route(

@@ -16,7 +16,7 @@ from distroml.http.handling.writes import propose_or_raise
 from distroml.http.routes.attention import diagnosis_for
 from distroml.http.routes.cluster import get_nodes
 from distroml.http.server import limits
-from distroml.http.server.limits import Query, Read
+from distroml.http.server.limits import BriefRead, Query, Read
 from distroml.http.views import nodes as views
 from distroml.http.views.cluster import NodeList
 from distroml.model import GONE, levels
@@ -97,7 +97,7 @@ async def delete_node(call: Call, query: Query) -> web.StreamResponse:
             f"'distroml upgrade finish', or use 'distroml voter remove {name}'."
         )
     await propose_or_raise(call, RemoveNode(name=name))
-    return await get_nodes(call, Read())
+    return await get_nodes(call, BriefRead())
 
 
 ROUTES = (

@@ -22,6 +22,7 @@ ROUTES = (
         summary="Get a job's timeline: generations, state changes and goodput",
         tag="jobs",
         access=Access.READ,
+        reads_reports=False,
         handler=get_timeline,
         query=Read,
         responses=(ResponseSpec(200, "The timeline", TimelineView),),

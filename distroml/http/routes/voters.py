@@ -105,6 +105,7 @@ ROUTES = (
         summary="List the voters and how many more can fail",
         tag="cluster",
         access=Access.READ,
+        reads_reports=False,
         handler=get_voters,
         stale_ok=True,
         query=Read,

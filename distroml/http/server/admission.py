@@ -87,6 +87,8 @@ class Admission:
         if route.gated:
             shared.requests.acquire(caller.subject)
         try:
+            if _reads_reports(route, query):
+                await services.gather_reports()
             if not isinstance(query, Read):
                 return await route.handler(call, query)
             # Entries may be applied while the handler waits, and its response must not claim to include those.
@@ -153,6 +155,11 @@ class Admission:
         else:
             await services.read_barrier(services.settings.write_timeout_s)
         return None if is_path_visible(caller, path, services.state()) else path.get("job_id")
+
+
+def _reads_reports(route: Route, query: Query) -> bool:
+    is_read = route.method == "GET" and route.access is not Access.PUBLIC
+    return is_read and route.reads_reports and not getattr(query, "brief", False)
 
 
 def _max_age_s(route: Route, stale_reads_s: float) -> float:

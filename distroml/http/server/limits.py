@@ -124,6 +124,20 @@ class Read(Query, frozen=True, kw_only=True):
     ] = "local"
 
 
+Brief = Annotated[
+    bool,
+    Meta(
+        description="in a distroml-run of more than 16 nodes, leave out the details of other nodes and their ranks, which a node may first have to fetch"
+    ),
+]
+
+
+class BriefRead(Read, frozen=True, kw_only=True):
+    """The query parameters of a read that every host of a ``distroml-run`` can afford to repeat."""
+
+    brief: Brief = False
+
+
 def job_id_of(request: web.Request) -> str:
     """Return the ``{job_id}`` path parameter, or raise InvalidRequest if it is malformed."""
     job_id = request.match_info["job_id"]

@@ -98,6 +98,7 @@ class JobChanges:
         if time.monotonic() < self._due_s:
             return
         self._due_s = time.monotonic() + self._services.settings.stream_resource_s
+        self._services.keep_reports()
         before, jobs, workers = self._jobs, self._services.state().jobs, self._worker_facts()
         diff = _JobDiff({}, {}, {})
         if jobs is not before:

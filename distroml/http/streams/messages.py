@@ -367,6 +367,7 @@ class Reader:
             return None
         self._resource_due = now + self._services.settings.stream_resource_s
         newest = await self._history.newest(self._job.job_id)
+        self._services.keep_reports()
         state, observed = self._services.state(), self._services.observed()
         facts, waiting = facts_of(observed), self._services.waiting
         view = job_view(self._job, facts, newest, time.time(), waiting, state.level)

@@ -8,7 +8,9 @@ from msgspec import Meta, Struct
 
 from distroml.http.views.jobs import Timestamp, timestamp, timestamp_or_none
 from distroml.model import Cause, Incident, Job
+from distroml.model.jobs.evidence.rank_lists import unpacked
 from distroml.model.jobs.incidents import Remedy
+from distroml.runtime.inspection.packing import unpacked_cause
 from distroml.runtime.inspection.verdicts.explaining import verdict_on
 from distroml.runtime.inspection.verdicts.verdict import Verdict
 
@@ -87,8 +89,8 @@ def incident_view(incident: Incident, verdict: Verdict | None = None) -> Inciden
         generation=incident.generation,
         next_generation=incident.next_generation,
         reason=incident.reason,
-        cause=incident.cause,
-        collateral=list(incident.collateral),
+        cause=unpacked_cause(incident.cause),
+        collateral=list(unpacked(incident.collateral)),
         observed_at=timestamp(incident.observed_at),
         decided_at=timestamp(incident.decided_at),
         formed_at=timestamp_or_none(incident.formed_at),

@@ -118,6 +118,7 @@ class GenerationView(Struct, frozen=True, kw_only=True):
         ),
     ]
     world_size: Annotated[int, Meta(description="number of ranks")] = 0
+    nodes: Annotated[int, Meta(description="number of nodes with ranks")] = 0
     planned: Annotated[
         bool,
         Meta(description="true for a planned change at a step boundary, rather than a recovery"),
@@ -348,20 +349,25 @@ class JobView(Struct, frozen=True, kw_only=True):
     spec: JobSpec
 
 
-class Progress(TypedDict):
-    """The fields of a ``JobView`` that change with reports and metrics."""
+class Overall(TypedDict):
+    """The fields of a ``JobView`` that sum up the reports of all ranks."""
 
     step: int
     total_steps: int | None
     epoch: int
     eta_s: float | None
+    not_finite_step: int | None
+    protection: Protection | None
+    checked: Checked | None
+
+
+class Progress(Overall):
+    """The fields of a ``JobView`` that change with reports and metrics."""
+
     workers: list[WorkerView]
     spares: list[SpareFact]
     metrics: Metrics
     not_finite: dict[str, str]
-    not_finite_step: int | None
-    protection: Protection | None
-    checked: Checked | None
 
 
 class JobList(Struct, frozen=True):
@@ -478,13 +484,16 @@ def job_view(
 def _spares_of(job: Job, facts: Facts) -> list[SpareFact]:
     if (generation := job.generation) is None or job.terminal or job.spec.script is None:
         return []
-    nodes = sorted({spare.node for spare in generation.spares})
-    found = (
-        facts.get((job.job_id, 0, member.rank, node))
-        for node in nodes
-        for member in generation.members
-    )
-    return [fact.spare for fact in found if fact and fact.spare and fact.ended_at is None]
+    nodes = {spare.node for spare in generation.spares}
+    found = {
+        (node, rank): fact.spare
+        for (job_id, number, rank, node), fact in (facts.items() if nodes else ())
+        if (job_id, number) == (job.job_id, 0)
+        and node in nodes
+        and fact.spare
+        and fact.ended_at is None
+    }
+    return [found[place] for place in sorted(found)]
 
 
 def verified_step(job: Job) -> int | None:
@@ -496,20 +505,30 @@ def verified_step(job: Job) -> int | None:
 def progress_of(job: Job, facts: Facts, newest: Newest, now: float, level: int) -> Progress:
     """Compute the fields of a ``JobView`` that depend on reports and metrics. ``job_view`` explains the arguments."""
     job_facts = positions.facts_of_job(job, facts)
-    step, epoch = (
+    position = (
         positions.at_end(job, newest, level) if job.terminal else positions.present(job, job_facts)
     )
-    total = job.total_steps or next((f.total_steps for f in job_facts if f.total_steps), None)
     metrics = with_result(job, newest.values)
+    return {
+        **overall_of(job, job_facts, position, now),
+        "workers": _workers(job, facts),
+        "spares": _spares_of(job, facts),
+        "metrics": metrics,
+        "not_finite": not_finite(metrics),
+    }
+
+
+def overall_of(
+    job: Job, job_facts: list[WorkerFact], position: tuple[int, int], now: float
+) -> Overall:
+    """Sum up the reports of a job's ranks. ``position`` has its step and epoch."""
+    step, epoch = position
+    total = job.total_steps or next((f.total_steps for f in job_facts if f.total_steps), None)
     return {
         "step": step,
         "total_steps": total,
         "epoch": epoch,
         "eta_s": positions.eta_s(job, job_facts, step, total, now),
-        "workers": _workers(job, facts),
-        "spares": _spares_of(job, facts),
-        "metrics": metrics,
-        "not_finite": not_finite(metrics),
         "not_finite_step": job.not_finite_step
         or (None if job.terminal else first_not_finite(job_facts)),
         "protection": protection_of(job, job_facts),
@@ -585,6 +604,7 @@ def _generation_view(generation: Generation | None) -> GenerationView | None:
         resume_step=generation.resume_step,
         checkpoint_step=generation.checkpoint_step,
         world_size=len(generation.members),
+        nodes=len({member.node for member in generation.members}),
         planned=generation.planned,
         joining=list(generation.joining),
         spares=[spare.node for spare in generation.spares],

@@ -21,6 +21,8 @@ class FormGeneration(Command, frozen=True, gc=False, kw_only=True):
     generation: Generation
     out_of_turn: bool = False
     """Whether a QUEUED job starts by backfill; see ``Job.out_of_turn``."""
+    reused: tuple[tuple[int, int, int], ...] = ()
+    """The members that ``generation`` leaves out, as (first rank, its rank in the last generation, count); see ``reuse``."""
 
 
 class MarkRunning(Command, frozen=True, gc=False, kw_only=True):

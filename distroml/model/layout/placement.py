@@ -111,7 +111,8 @@ def _layout(
     needing = [
         list(dict.fromkeys(rank_at[at] for at in piece_positions)) for piece_positions in positions
     ]
-    ring = sorted(range(len(nodes)), key=lambda rank: nodes.index(nodes[rank]))
+    order = {node: at for at, node in enumerate(dict.fromkeys(nodes))}
+    ring = sorted(range(len(nodes)), key=lambda rank: order[nodes[rank]])
     holders = _with_buddies(needing, ring, [nodes], copies)
     tiers = [
         [location.domain(tier) for location in locations] for tier in dividing_tiers(locations)
@@ -146,16 +147,23 @@ def _with_buddies(
     distance = max(Counter(tiers[0]).values())
     load = Counter(dict.fromkeys(ring, 0))
     load.update(rank for ranks in holders for rank in ranks)
+    ranks_by_load = Counter(load.values())
+    position = {rank: at for at, rank in enumerate(ring)}
     for wanted in range(2, min(copies, len(ring)) + 1):
         for ranks in holders:
             for domains, count in zip(tiers, counts, strict=True):
                 used = {domains[rank] for rank in ranks}
                 if len(used) < min(wanted, count):
-                    start = (ring.index(ranks[-1]) + distance) % len(ring)
-                    onwards = ring[start:] + ring[:start]
-                    buddy = _least_loaded((r for r in onwards if domains[r] not in used), load)
+                    start = position[ranks[-1]] + distance
+                    onwards = (ring[at % len(ring)] for at in range(start, start + len(ring)))
+                    least = min(held for held, number in ranks_by_load.items() if number)
+                    buddy = _least_loaded(
+                        (r for r in onwards if domains[r] not in used), load, least
+                    )
                     ranks.append(buddy)
+                    ranks_by_load[load[buddy]] -= 1
                     load[buddy] += 1
+                    ranks_by_load[load[buddy]] += 1
                     break
     return holders
 
@@ -164,12 +172,12 @@ def _most_held(holders: Iterable[list[int]]) -> int:
     return max(Counter(rank for ranks in holders for rank in ranks).values())
 
 
-def _least_loaded(candidates: Iterable[int], load: Counter[int]) -> int:
+def _least_loaded(candidates: Iterable[int], load: Counter[int], least: int) -> int:
     """Return the first candidate rank with the lowest load.
 
-    The search stops at the global minimum, which saves time with a thousand ranks.
+    The search stops at ``least``, the lowest load of all ranks, which saves time with a thousand ranks.
     """
-    least, seen = min(load.values()), []
+    seen = []
     for rank in candidates:
         if load[rank] == least:
             return rank

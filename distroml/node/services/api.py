@@ -21,7 +21,7 @@ from distroml.http.server.addresses import parse_proxies
 from distroml.http.server.crowd import fit_to_file_limit
 from distroml.http.server.group_waits import GroupWaits
 from distroml.http.server.limits import HttpSettings
-from distroml.http.services import Counter
+from distroml.http.services import Counter, JobSummary
 from distroml.http.streams.job_events import JobEvents
 from distroml.model.commands import AnyCommand, Outcome
 from distroml.model.nodes.names import LAUNCHER
@@ -33,6 +33,7 @@ from distroml.node.services.history_access import HistoryAccess
 from distroml.node.services.history_view import HistoryView
 from distroml.node.services.job_files import JobFiles
 from distroml.node.services.parts import Parts
+from distroml.node.services.summaries import Summaries
 from distroml.runtime.coordinator.autoscaling.forecaster import Forecaster
 from distroml.runtime.coordinator.monitoring.load_history import LoadHistory
 from distroml.runtime.coordinator.monitoring.observations import ObservedNode
@@ -52,11 +53,19 @@ class NodeServices:
         self._digest = (-1, "")
         self.events = JobEvents(parts.replica.recent_events)
         self.tally = Tally(self.state, self.caught_up)
+        view = HistoryView(
+            parts.history, parts.replicator.caught_up, self._is_imported, self._is_undone
+        )
+        self.job_summaries = Summaries(
+            state=self.state,
+            observations=parts.observations,
+            newest=view.newest_in_memory,
+            waiting=parts.coordinator.waiting,
+            monotonic=time.monotonic,
+        )
         self.history = HistoryAccess(
             parts.config.name,
-            HistoryView(
-                parts.history, parts.replicator.caught_up, self._is_imported, self._is_undone
-            ),
+            view,
             parts.links,
             placement=parts.history_placement,
             leader=lambda: parts.raft.leader,
@@ -136,6 +145,17 @@ class NodeServices:
     def observed(self) -> Mapping[str, ObservedNode]:
         return self._parts.observations.view()
 
+    async def gather_reports(self) -> None:
+        await self._parts.demand.gather()
+
+    def keep_reports(self) -> None:
+        self._parts.demand.keep()
+
+    def summaries(self) -> Mapping[str, JobSummary] | None:
+        if self._parts.demand.lacks_reports():
+            return self.job_summaries.received
+        return self.job_summaries.derived() if self._parts.demand.is_large_run() else None
+
     def newest_report(self, node: str) -> NodeReport | None:
         return self._parts.observations.report(node)
 
@@ -143,6 +163,9 @@ class NodeServices:
         return self._parts.agreement.comparison.differing
 
     def waiting(self) -> Mapping[str, str]:
+        if self._parts.demand.lacks_reports():
+            summaries = self.job_summaries.received.items()
+            return {job_id: summary.waits_for for job_id, summary in summaries if summary.waits_for}
         return self._parts.coordinator.waiting()
 
     def schedule(self) -> Schedule:

@@ -58,6 +58,10 @@ class HistoryView:
     async def newest(self, job_id: str) -> Newest:
         return await self._newest.find(self._stored_as(job_id))
 
+    def newest_in_memory(self, job_id: str) -> Newest:
+        """Return a job's newest metrics if some were written since this node started."""
+        return self._newest.known(job_id)
+
     async def newest_of_all(
         self, job_ids: Sequence[str], *, one_of_many: bool = False
     ) -> list[Newest]:

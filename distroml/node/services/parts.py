@@ -13,6 +13,7 @@ from distroml.consensus.replica import Replica
 from distroml.consensus.transport.peers import PeerLinks
 from distroml.node.config.checked import NodeConfig
 from distroml.node.divergence import DivergenceDetector
+from distroml.node.report_demand import ReportDemand
 from distroml.node.services.checkpoint_files import CheckpointFiles
 from distroml.node.services.datasets import NodeDatasets
 from distroml.runtime.agent.barrier_relay import BarrierRelay
@@ -44,6 +45,7 @@ class Parts(Struct, frozen=True, kw_only=True):
     proposer: Proposer
     links: PeerLinks
     observations: Observations
+    demand: ReportDemand
     history: HistoryStore
     writer: HistoryWriter
     replicator: HistoryReplicator

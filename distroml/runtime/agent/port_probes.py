@@ -14,7 +14,7 @@ import contextlib
 import logging
 import secrets
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Protocol
 
 from distroml.common.tasks import cancel_all
@@ -22,11 +22,13 @@ from distroml.common.wakeups import wait_and_clear
 from distroml.consensus.transport.frames import Address
 from distroml.model import GONE, Node
 from distroml.model.reports import NodeReport, Reach
-from distroml.runtime.agent.reachability import RETRY, PeerProbeState, ReachTable, names_of
+from distroml.runtime.agent.reachability import RETRY, PeerProbeState, ReachTable
 
 TRY_TIMEOUT_S = 2.0
 POLL_S = 0.6
 """Interval between checks for nodes to probe again."""
+PAUSE_PER_PASS = 10.0
+"""The pause after a check, as a multiple of the time that it took. Each probe asks for one, and it reads all nodes."""
 MAX_LISTENERS = 4
 MAX_TRIES_AT_ONCE = 16
 MAX_LINE_BYTES = 512
@@ -46,6 +48,7 @@ class PortProbes:
     Args:
         nodes: returns all nodes of the cluster.
         changed: called when the listeners or probe results have changed and should be reported.
+        witnesses: see ``ReachTable``.
     """
 
     def __init__(
@@ -56,6 +59,7 @@ class PortProbes:
         links: _Links,
         nodes: Callable[[], Mapping[str, Node]],
         changed: Callable[[], None],
+        witnesses: Callable[[], Collection[str] | None] = lambda: None,
         monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
         self._node, self._incarnation = node, incarnation
@@ -66,7 +70,9 @@ class PortProbes:
         """The open probe listeners, by address."""
         self._unusable: dict[str, float] = {}
         """The retry time for each address where listening failed, perhaps from too many open files."""
-        self._table = ReachTable(node=node, linked=links.connected_peers, began_s=monotonic())
+        self._table = ReachTable(
+            node=node, linked=links.connected_peers, began_s=monotonic(), witnesses=witnesses
+        )
         self._due = asyncio.Event()
         self._places = asyncio.Semaphore(MAX_TRIES_AT_ONCE)
         self._tries: set[asyncio.Task[None]] = set()
@@ -109,13 +115,14 @@ class PortProbes:
             word=self._token,
             host=self.host,
             settled=self._table.is_settled(self.host, now_s),
-            apart=names_of(self._table.apart(self.host, now_s)),
+            apart=self._table.names_apart(self.host, now_s),
         )
 
     async def _run(self) -> None:
         while True:
             await wait_and_clear(self._due, POLL_S)
             await self._open()
+            began_s = self._monotonic()
             nodes, linked = self._nodes(), self._links.connected_peers()
             gone = {name for name, node in nodes.items() if node.status in GONE}
             self._table.keep({*nodes, *linked}, gone.difference(linked))
@@ -125,6 +132,7 @@ class PortProbes:
                 self._tries.add(trying)
                 trying.add_done_callback(self._tries.discard)
             self._judge()
+            await asyncio.sleep(min(PAUSE_PER_PASS * (self._monotonic() - began_s), POLL_S))
 
     async def _open(self) -> None:
         """Open a listener at each address at which peers are connected."""

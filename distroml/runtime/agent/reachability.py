@@ -2,6 +2,9 @@
 
 Nodes probe in both directions, since either end may dial at rendezvous. A success counts for as
 long as both processes live; a failure is retried until it succeeds.
+
+All pairs would be too many in a large ``distroml-run``. There, only the voters are *witnesses*: each node probes them and
+is probed by them, and one that cannot connect with most of them declares all nodes unreachable.
 """
 
 from __future__ import annotations
@@ -57,10 +60,18 @@ class ReachTable:
         node: this node's name.
         linked: returns the peers that this node is connected to.
         began_s: this node's start time.
+        witnesses: returns the only nodes whose probes are judged, or None if those of all are.
     """
 
-    def __init__(self, *, node: str, linked: Callable[[], Collection[str]], began_s: float) -> None:
-        self._node, self._linked = node, linked
+    def __init__(
+        self,
+        *,
+        node: str,
+        linked: Callable[[], Collection[str]],
+        began_s: float,
+        witnesses: Callable[[], Collection[str] | None] = lambda: None,
+    ) -> None:
+        self._node, self._linked, self._witnesses = node, linked, witnesses
         self._began_s = began_s
         self._heard: set[str] = set()
         self._settled = False
@@ -72,6 +83,8 @@ class ReachTable:
 
     def take(self, report: NodeReport, now_s: float) -> bool:
         """Record another node's probe listeners and results, and return whether they have changed."""
+        if not self._is_probed(report.node, self._witnesses()):
+            return False
         if report.reach.doors or report.reach.settled:  # else it is about to open some
             self._heard.add(report.node)
         known = self._others.get(report.node)
@@ -88,6 +101,9 @@ class ReachTable:
         known.again |= not {self._node, ALL_NODES}.isdisjoint(report.reach.apart)
         return before != report.reach
 
+    def _is_probed(self, name: str, witnesses: Collection[str] | None) -> bool:
+        return witnesses is None or name in witnesses or self._node in witnesses
+
     def keep(self, names: Collection[str], gone: Collection[str] = ()) -> None:
         """Forget the nodes that are not in ``names``.
 
@@ -100,8 +116,12 @@ class ReachTable:
         self._gone = gone
         present = frozenset(names)
         self._heard &= present
-        for name in self._others.keys() - present:
-            del self._others[name]
+        witnesses = self._witnesses()
+        self._others = {
+            name: other
+            for name, other in self._others.items()
+            if name in present and self._is_probed(name, witnesses)
+        }
         for name in self._names - present:
             self._came.pop(name, None)
         self._names = present
@@ -139,9 +159,7 @@ class ReachTable:
         """Return the nodes whose ranks cannot connect with local ranks at ``host``, with the reasons."""
         reasons: dict[str, str] = {}
         linked = frozenset(self._linked())
-        for name, other in sorted(self._others.items()):
-            if name in self._gone:
-                continue
+        for name, other in self._judged():
             if not other.is_reached and other.why:
                 reasons[name] = f"{', '.join(other.reach.doors)} of {name}: {other.why}"
             elif not self._has_come(name, other, host) and _waited(
@@ -150,10 +168,24 @@ class ReachTable:
                 reasons[name] = f"{name} does not reach {host} of this node"
         return reasons
 
+    def names_apart(self, host: str, now_s: float) -> tuple[str, ...]:
+        """Return the value of ``Reach.apart``."""
+        apart = self.apart(host, now_s)
+        if self._witnesses() is not None and len(apart) > max(1, len(self._judged()) // 2):
+            return (ALL_NODES,)
+        return names_of(apart)
+
+    def _judged(self) -> list[tuple[str, PeerProbeState]]:
+        witnesses = self._witnesses()
+        names = self._others.keys() if witnesses is None else self._others.keys() & witnesses
+        return [(name, self._others[name]) for name in sorted(names) if name not in self._gone]
+
     def is_settled(self, host: str, now_s: float) -> bool:
         """Return whether every linked node's reachability is known, or the wait for it has timed out."""
         if not self._settled:
             apart, linked = self.apart(host, now_s), self._linked()
+            if (witnesses := self._witnesses()) is not None:
+                linked = [name for name in linked if name in witnesses]
             if not linked:
                 return True  # no peers to probe yet
             self._settled = now_s - self._began_s >= MAX_SETTLE_S or all(

@@ -17,6 +17,7 @@ from distroml.model.layout.script_facts import MAX_TURNS, Handover
 from distroml.model.reports import WorkerFact
 from distroml.runtime.agent.assignment import Process
 from distroml.runtime.control.messages import Join, Rehearse
+from distroml.spec import MAX_SCRIPT_RANKS
 
 
 class Part(NamedTuple):
@@ -144,9 +145,11 @@ def _guessed(
     marked = {name for name in ranks if name in nodes and nodes[name].failures.is_marked}
     order = sorted(ranks, key=lambda name: (name in counts, name not in marked, -ranks[name][0]))
     turns: list[list[int]] = []
+    # The order for each turn describes all ranks, and those of all turns must fit into one frame.
+    most = max(1, min(MAX_TURNS, MAX_SCRIPT_RANKS // len(generation.members)))
     for takers in (counts, {own: counts[own]}) if own in counts else ():
         dealt = {rank for turn in turns for rank in turn}
-        while len(turns) < MAX_TURNS and len(dealt) < len(generation.members):
+        while len(turns) < most and len(dealt) < len(generation.members):
             left = {name: [rank for rank in ranks[name] if rank not in dealt] for name in order}
             places = _dealt({name: some for name, some in left.items() if some}, takers)
             dealt.update(*places.values())

@@ -12,6 +12,7 @@ from typing import Final
 from distroml.common.rings import ring_slice
 from distroml.consensus.raft.types import FEW_LEARNERS
 from distroml.consensus.state import ClusterState
+from distroml.model.levels import Feature
 from distroml.model.reports import NodeReport
 
 REPORTS_PER_S: Final = 1_000
@@ -64,7 +65,12 @@ class Recipients:
 
 def _partners(report: NodeReport, state: ClusterState) -> Iterable[str]:
     """Yield the nodes that need this node's rendezvous keys or its termination deadline."""
-    urgent = (fact for fact in report.workers if fact.rendezvous or report.notice_s is not None)
+    sends_keys = state.level < Feature.LARGE_RUNS  # otherwise the leader relays them
+    urgent = (
+        fact
+        for fact in report.workers
+        if (sends_keys and fact.rendezvous) or report.notice_s is not None
+    )
     for job in filter(None, map(state.jobs.get, dict.fromkeys(fact.job_id for fact in urgent))):
         for generation in filter(None, (job.generation, job.outgoing)):
             yield from (member.node for member in generation.members)

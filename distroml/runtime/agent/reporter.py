@@ -59,6 +59,8 @@ class ReporterSources(Struct, frozen=True, kw_only=True):
     unfit_for_adapters: Callable[[], str] = lambda: ""
     torch_warning: Callable[[], str] = lambda: ""
     notice_s: Callable[[], float | None] = lambda: None
+    wants_reports: Callable[[], bool] = lambda: True
+    known_keys: Callable[[], tuple[tuple[str, int, int], ...]] = tuple
     data_cache_bytes: int = 0
     condition: Callable[[], tuple[str, Condition | None]] = lambda: ("", None)
     """Callback for ``NodeReport.broken`` and ``NodeReport.condition``."""
@@ -190,6 +192,8 @@ class Reporter:
             data_cache_bytes=self._sources.data_cache_bytes,
             broken=broken,
             condition=condition,
+            wants_reports=self._sources.wants_reports(),
+            known_keys=self._sources.known_keys(),
         )
 
 

@@ -71,6 +71,8 @@ TICK_S = 0.2
 """How often logs are read and timeouts are checked; twice as often while a worker needs frequent checks."""
 REHEARSE_S = 0.5
 """How often the orders of scripts' spares are updated, since that reads the reports of all ranks."""
+PAUSE_PER_ORDERS = 10.0
+"""The further pause between those updates, as a multiple of the time that one took."""
 
 
 class Supervisor:
@@ -310,6 +312,17 @@ class Supervisor:
         """Return the state of all local workers, including any left from finished generations."""
         return self._roster.facts(self._monotonic())
 
+    def known_keys(self) -> tuple[tuple[str, int, int], ...]:
+        """Return the value of ``NodeReport.known_keys``."""
+        return self._keys.counts()
+
+    def reads_reports(self) -> bool:
+        """Return whether a local worker is a spare or rank 0, for which the reports of all ranks are read."""
+        facts = (local.fact for local in self._workers.values() if local.alive)
+        return any(
+            fact.rank == 0 if fact.generation else fact.phase is WorkerPhase.SPARE for fact in facts
+        )
+
     def take_peer_report(self, report: NodeReport) -> None:
         """Forward the rendezvous keys in another node's report to the local ranks that need them."""
         for fact in report.workers:
@@ -527,9 +540,10 @@ class Supervisor:
         """Read the logs and enforce timeouts."""
         self._exits.tick()
         self._log_protection()
-        if self._monotonic() >= self._rehearse_at_s:
-            self._rehearse_at_s = self._monotonic() + REHEARSE_S
+        if (began_s := self._monotonic()) >= self._rehearse_at_s:
+            self._rehearse_at_s = began_s + REHEARSE_S
             self._direct_spares()
+            self._rehearse_at_s += PAUSE_PER_ORDERS * (self._monotonic() - began_s)
 
     def _direct_spares(self) -> None:
         """Tell the spares of scripts which ranks to rehearse."""

@@ -66,6 +66,8 @@ class KeyExchange:
     def learn(self, run_id: str, generation: int, keys: Mapping[str, bytes]) -> dict[str, bytes]:
         """Store a generation's keys, and return those that were newly added."""
         known = self._known.setdefault((run_id, generation), {})
+        if known.keys() >= keys.keys():  # as in each report of a script's rank
+            return {}
         added = new_keys(keys, known)
         known.update(added)
         return added
@@ -73,6 +75,10 @@ class KeyExchange:
     def known(self, run_id: str, generation: int) -> Mapping[str, bytes]:
         """Return all stored keys of a generation."""
         return self._known.get((run_id, generation), {})
+
+    def counts(self) -> tuple[tuple[str, int, int], ...]:
+        """Return the number of keys of each generation, as (run id, generation, number)."""
+        return tuple((*generation, len(keys)) for generation, keys in self._known.items())
 
     def forget(self, current_generations: Mapping[str, int]) -> None:
         """Drop the keys of past generations and finished runs, but not those of future generations.

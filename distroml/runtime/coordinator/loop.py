@@ -29,13 +29,16 @@ from distroml.model.commands import (
     AnyCommand,
     Entry,
     FailGeneration,
+    FormGeneration,
     Outcome,
     RegisterNode,
     SetNodeStatus,
 )
 from distroml.model.commands.cluster import LocateNode
 from distroml.model.commands.health import ReadmitHost
+from distroml.model.commands.reuse import shortened
 from distroml.model.jobs.evidence.stacks import Stacks
+from distroml.model.levels import Feature
 from distroml.runtime.coordinator.autoscaling.queue_reasons import with_pools
 from distroml.runtime.coordinator.checkpoints.committing import Committer
 from distroml.runtime.coordinator.checkpoints.storage_quota import StorageMeter
@@ -481,6 +484,10 @@ class Coordinator:
         name = type(command).__name__
         self.decisions[name] = self.decisions.get(name, 0) + 1
         _log.info("%s: %s: %s", subject, name, reason)
+        state = self._replica.state
+        if isinstance(command, FormGeneration) and state.level >= Feature.LARGE_RUNS:
+            job = state.jobs.get(command.job_id)
+            command = shortened(command, job.generation if job else None)
         # Pass the term, so that the decision is not forwarded to a new leader with a different view.
         outcome = await self._propose(command, PROPOSE_TIMEOUT_S, term=term)
         if outcome.error:

@@ -25,6 +25,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from distroml.common.text.quantities import first_of
 from distroml.consensus.state import ClusterState
 from distroml.model import ASSIGNED, WAITING, Job, JobStatus
 from distroml.model.commands import (
@@ -121,6 +122,7 @@ from distroml.runtime.coordinator.scheduling.backfill import tenures_of
 from distroml.runtime.coordinator.scheduling.fair_share import tenants_of
 from distroml.runtime.coordinator.scheduling.node_survey import Survey, survey
 from distroml.runtime.coordinator.scheduling.pending_reason import Obstacle, WaitKind
+from distroml.runtime.coordinator.scheduling.placement import MAX_NAMED_NODES
 from distroml.runtime.coordinator.scheduling.scheduler import Schedule, line_order, schedule
 
 __all__ = [
@@ -245,7 +247,7 @@ def _turn(
         if may_wait and (delay := start_delay(job, state.jobs, seen, now, settings)):
             requests[index] = replace(requests[index], held=delay)
     if seen.unheard:
-        missing = ", ".join(seen.unheard)
+        missing = first_of(seen.unheard, MAX_NAMED_NODES)
         reason = f"waiting for the first report of node{'s'[: len(seen.unheard) != 1]} {missing}"
         job_ids = [request.job_id for request in sorted(requests, key=line_order)]
         plan = Schedule(

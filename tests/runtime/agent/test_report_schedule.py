@@ -49,10 +49,12 @@ def test_many_learners_take_turns_however_often_a_voter_reports(interval_s):
 
 
 @pytest.mark.parametrize(
-    ("keys", "notice_s", "is_told"), [({}, None, False), ({"g1/0": b""}, None, True), ({}, 30.0, True)]
+    ("level", "keys", "notice_s", "is_told"),
+    [(18, {}, None, False), (18, {"g1/0": b""}, None, True), (19, {"g1/0": b""}, None, False), (19, {}, 30.0, True)],
 )  # fmt: skip
-def test_keys_and_notices_reach_the_other_ranks_at_once(keys, notice_s, is_told):
-    log, recipients = Log(), Recipients()
+def test_keys_and_notices_reach_the_other_ranks_at_once(level, keys, notice_s, is_told):
+    """From level 19 on, the leader relays the keys."""
+    log, recipients = Log(level=level), Recipients()
     for command in (node("a"), node("l499"), submit(), form("job-1", 1, members("a", "l499"))):
         log.ok(command)
     fact = WorkerFact(

@@ -10,6 +10,8 @@ from collections.abc import Mapping
 from distroml.common.text.shortening import shortened
 from distroml.model import Cause, CheckpointStatus, FailureKind, Job, JobStatus, Result
 from distroml.model.commands import FinishRun
+from distroml.model.jobs.evidence.clues import MAX_NAMED_RANKS
+from distroml.model.jobs.evidence.rank_lists import named
 from distroml.model.jobs.evidence.series import checked_of
 from distroml.model.layout.kept_state import state_for
 from distroml.model.levels import Feature
@@ -67,7 +69,7 @@ def finish(
         reason=reason,
         result=result,
         cause=because.cause if because else None,
-        collateral=because.collateral if because else (),
+        collateral=named(because.collateral, MAX_NAMED_RANKS) if because else (),
         culprits=because.culprits if because else (),
         observed_at=because.observed_at if because else 0.0,
         highest_step=run.highest_step,

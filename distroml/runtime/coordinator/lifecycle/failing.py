@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from msgspec.structs import replace
 
+from distroml.common.text.quantities import first_of
 from distroml.common.text.shortening import shortened
 from distroml.model import (
     BLAMELESS,
@@ -25,7 +26,9 @@ from distroml.model import (
 )
 from distroml.model.commands import FailGeneration, MarkCheckpointCorrupt
 from distroml.model.commands.gpu_health import Finding, ReportGpu
+from distroml.model.jobs.evidence import rank_lists
 from distroml.model.jobs.evidence.causes import STANDSTILLS, CauseCode, Moment, Refusal
+from distroml.model.jobs.evidence.clues import MAX_NAMED_RANKS
 from distroml.model.jobs.evidence.sentences import GIVEN_UP, REFUSES
 from distroml.model.jobs.incidents import SuspectedGpu
 from distroml.model.levels import Feature
@@ -81,6 +84,7 @@ from distroml.runtime.coordinator.monitoring.hangs.deadlines import find_hang, f
 from distroml.runtime.coordinator.scheduling.eligibility import fits_without
 
 _BEYOND_START = frozenset({WorkerPhase.TRAINING, WorkerPhase.FINISHING, WorkerPhase.FINISHED})
+MAX_NAMED_LATE = 4
 _ON_THE_WAY = (WorkerPhase.CONNECTING, WorkerPhase.RESTORING)
 _OF_A_PROCESS = (FailureKind.ERROR, FailureKind.EXIT, FailureKind.HANG, FailureKind.START_TIMEOUT)
 MAX_SUSPECTS = 8
@@ -214,7 +218,7 @@ def fail_generation(
         job_id=job.job_id,
         generation=number,
         cause=failed.cause,
-        collateral=verdict.collateral,
+        collateral=rank_lists.named(verdict.collateral, MAX_NAMED_RANKS),
         culprits=verdict.culprits,
         observed_at=verdict.observed_at,
         highest_step=highest_step,
@@ -445,13 +449,14 @@ def late_start(turn: Turn, run: RunView) -> Blame | None:
         return None
     if not run.job.spec.script and is_advancing and any(map(_advances, run.ranks.values())):
         return None
+    stages = {m.rank: _startup_stage(run.ranks.get(m.rank)) for m in late}
     where = [
         f"rank {m.rank} on node {m.node} is {run.ranks[m.rank].phase if m.rank in run.ranks else 'unknown'}"
-        for m in late
+        for m in sorted(late, key=lambda member: stages[member.rank])
     ]
-    reason = f"not all workers train after {waited_s:.0f} s: {', '.join(where)}"
-    stages = {m.rank: _startup_stage(run.ranks.get(m.rank)) for m in late}
-    behind = [m for m in late if stages[m.rank] == min(stages.values())]
+    reason = f"not all workers train after {waited_s:.0f} s: {first_of(where, MAX_NAMED_LATE)}"
+    earliest = min(stages.values())
+    behind = [m for m in late if stages[m.rank] == earliest]
     return verdict_against(turn, run, FailureKind.START_TIMEOUT, reason, behind)
 
 

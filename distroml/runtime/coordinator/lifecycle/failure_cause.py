@@ -14,11 +14,13 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from distroml.common.text.quantities import numbered
 from distroml.common.text.shortening import shortened
 from distroml.model import Cause, Culprit, FailureKind, Generation, Job, Member
 from distroml.model.jobs.evidence.causes import CauseCode
 from distroml.model.jobs.evidence.clues import MAX_NAMED_RANKS, Clues
 from distroml.model.jobs.evidence.ends import NO_SPACE, EndEvidence, Raised
+from distroml.model.jobs.evidence.rank_lists import named
 from distroml.model.jobs.evidence.sentences import PLANNED
 from distroml.model.reports import (
     CHECKPOINT_ERRORS,
@@ -48,6 +50,7 @@ from distroml.runtime.coordinator.monitoring.facts import (
 from distroml.runtime.coordinator.scheduling.needs import needs_nodes_torch
 from distroml.runtime.coordinator.scheduling.node_survey import GoneNode, Survey
 
+MAX_LISTED_RANKS = 16
 MAX_ERROR_BYTES = 1024
 MAX_TRACEBACK_BYTES = 8192
 MAX_LAST_LINES = 20
@@ -386,7 +389,9 @@ def clip_front(text: str, limit_bytes: int) -> str:
 
 
 def ranks_text(ranks: Sequence[int]) -> str:
-    """Format ranks as ``rank 2`` or ``ranks 2, 3``."""
+    """Format ranks as ``rank 2`` or ``ranks 2, 3``, and many as ranges."""
+    if len(ranks) > MAX_LISTED_RANKS:
+        return numbered("rank", ranks)
     return f"rank{'s'[: len(ranks) != 1]} {', '.join(map(str, ranks))}"
 
 
@@ -645,12 +650,12 @@ def _clues(root: Evidence, evidence: Sequence[Evidence]) -> Clues:
     gist = _gist(root)
     alike = (e.rank for e in evidence if e is not root and _gist(e) == gist)
     return Clues(
-        echoes=tuple(sorted(echoes)[:MAX_NAMED_RANKS]),
-        others=tuple(sorted(e.rank for e in others)[:MAX_NAMED_RANKS]),
+        echoes=named(echoes, MAX_NAMED_RANKS),
+        others=named((e.rank for e in others), MAX_NAMED_RANKS),
         is_echo=root.echo,
         of_device=root.of_device,
         of_network=root.of_network,
-        alike=tuple(sorted(alike)[:MAX_NAMED_RANKS]),
+        alike=named(alike, MAX_NAMED_RANKS),
         ending=bounded(root.ending),
     )
 

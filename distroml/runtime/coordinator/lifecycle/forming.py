@@ -58,6 +58,7 @@ from distroml.runtime.coordinator.scheduling.node_survey import Survey
 from distroml.runtime.coordinator.scheduling.occupancy import can_rejoin
 from distroml.runtime.coordinator.scheduling.owners import Ownership, ownership
 from distroml.runtime.coordinator.scheduling.placement import (
+    MAX_NAMED_NODES,
     Placement,
     Request,
     describe,
@@ -71,7 +72,6 @@ from distroml.runtime.coordinator.scheduling.topology.holders import (
 from distroml.runtime.coordinator.scheduling.topology.reasons import whereabouts
 from distroml.runtime.coordinator.scheduling.topology.wishes import topology_request_of
 
-MAX_NAMED_NODES = 8
 OUT_OF_TURN = "out of turn, since its time limit ends it before the jobs ahead can start"
 _AT_WORK = (WorkerPhase.TRAINING, WorkerPhase.FINISHING)
 
@@ -138,7 +138,8 @@ def _for_whole_nodes(request: Request, job: Job, freeing: tuple[str, ...]) -> Re
     """
     members = job.generation.members if job.generation else ()
     former = tuple(dict.fromkeys(member.node for member in members))
-    awaited = [node for node in freeing if node in former or not former][:MAX_NAMED_NODES]
+    used = set(former)
+    awaited = [node for node in freeing if node in used or not used][:MAX_NAMED_NODES]
     held = f"slots are about to be free on {', '.join(awaited)}" if awaited else ""
     avoided = request.avoided if request.leaves else ()
     if job.incidents and job.incidents[-1].cause.exchanged:

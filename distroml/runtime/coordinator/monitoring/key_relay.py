@@ -1,8 +1,9 @@
 """The leader's relay of rendezvous keys between the learners of a generation, from level 14 on.
 
 Every learner needs all keys, and each key grows with the number of ranks. Keys that arrive together are therefore
-encoded and compressed once, and all learners get the same frames. There are no acknowledgements: frames are resent with
-backoff for as long as reports carry keys of that generation.
+encoded and compressed once, and all learners get the same frames. Frames are resent with backoff for as long as reports
+carry keys of that generation. A script's ranks report theirs for good, so a learner that has as many keys as the leader
+is left out.
 """
 
 from __future__ import annotations
@@ -36,6 +37,7 @@ class _Rendezvous(Struct, kw_only=True):
     nodes: tuple[str, ...]
     submit_index: int
     """The log index that a node must have applied, since it drops the keys of unknown jobs."""
+    is_script: bool
     heard_s: float
     repeat_at_s: float
     repeats: int = 0
@@ -52,6 +54,7 @@ class KeyRelay:
     Args:
         applied_index: returns a learner's last reported log index; None for a voter, which
             receives all reports directly.
+        known_keys: returns a learner's last reported ``NodeReport.known_keys``.
         later: schedules a callback after a delay in seconds.
     """
 
@@ -61,16 +64,17 @@ class KeyRelay:
         send: Callable[[str, bytes], object],
         state: Callable[[], ClusterState],
         applied_index: Callable[[str], int | None],
+        known_keys: Callable[[str], tuple[tuple[str, int, int], ...]],
         later: Callable[[float, Callable[[], None]], object],
     ) -> None:
         self._send, self._state, self._applied_index = send, state, applied_index
-        self._later = later
+        self._known_keys, self._later = known_keys, later
         self._by_job: dict[str, _Rendezvous] = {}
         self._behind: set[str] = set()
         """Nodes that were skipped because they had not yet reported applying a job's submission."""
 
     def take(self, report: NodeReport, now_s: float) -> None:
-        """Collect and forward the keys in a learner's report, which ``applied_index`` must reflect."""
+        """Collect and forward the keys in a node's report, which ``applied_index`` must reflect."""
         active: dict[str, _Rendezvous] = {}
         for fact in report.workers:
             if fact.rendezvous and (current := self._rendezvous_of(fact, now_s)):
@@ -117,6 +121,8 @@ class KeyRelay:
         return known if len(known.nodes) > 1 else None
 
     def _gather(self, rendezvous: _Rendezvous, keys: dict[str, bytes]) -> None:
+        if rendezvous.known.issuperset(keys):
+            return
         added = new_keys(keys, rendezvous.known)
         if added and not rendezvous.gathered and rendezvous.ranks > SENT_AT_ONCE:
             self._later(GATHER_PER_RANK_S * rendezvous.ranks, lambda: self._flush(rendezvous))
@@ -137,9 +143,22 @@ class KeyRelay:
         if applied_index is None or applied_index < rendezvous.submit_index:
             self._behind.add(node)
             return
+        if rendezvous.is_script and self._has_all(rendezvous, node):
+            return
         for frame in rendezvous.frames[rendezvous.sent.get(node, 0) :]:
             self._send(node, frame)
         rendezvous.sent[node] = len(rendezvous.frames)
+
+    def _has_all(self, rendezvous: _Rendezvous, node: str) -> bool:
+        """Return whether a learner has as many keys as are known here.
+
+        They may be other keys for now. Those arrive here too, and the learner is then short of some.
+        """
+        return any(
+            (run_id, number) == (rendezvous.run_id, rendezvous.number)
+            and count >= len(rendezvous.known)
+            for run_id, number, count in self._known_keys(node)
+        )
 
 
 def _begin(job: Job, now_s: float) -> _Rendezvous:
@@ -150,6 +169,7 @@ def _begin(job: Job, now_s: float) -> _Rendezvous:
         ranks=len(members),
         nodes=tuple(dict.fromkeys(member.node for member in members)),
         submit_index=job.submit_index,
+        is_script=job.spec.script is not None,
         heard_s=now_s,
         repeat_at_s=now_s + REPEAT.first_s,
     )

@@ -163,6 +163,11 @@ class Observations:
             self._forget(name)
         self._registered = nodes
 
+    def forget_relayed(self) -> None:
+        """Drop the reports of other learners, if this node is a learner."""
+        for name in self._heard.keys() - self._relays - {self._name} if self._relays else ():
+            self._forget(name)
+
     def _make_room(self) -> bool:
         """Evict the disconnected node that has been silent longest; False if there is none."""
         silent = self._heard.keys() - self._linked - {self._name}

@@ -1,4 +1,4 @@
-"""Encoding of rendezvous keys and compressed frames on the report channel, from level 14. Pure."""
+"""Encoding of rendezvous keys, summaries and compressed frames on the report channel, from level 14. Pure."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from distroml.errors import UNDECODABLE
 
 _KEYS: Final = 2
 """The MessagePack extension code of a ``Keys`` frame."""
+_SUMMARY: Final = 3
 
 
 class Keys(Struct, frozen=True, array_like=True):
@@ -24,20 +25,32 @@ class Keys(Struct, frozen=True, array_like=True):
     keys: dict[str, bytes]
 
 
+class Summary(Struct, frozen=True):
+    """A voter's encoded summaries of the active jobs. Only the nodes of a ``distroml-run`` send them."""
+
+    data: bytes
+
+
 _keys: Final = MsgpackDecoder(Keys)
 
 
-def frame_of(keys: Keys) -> bytes:
-    return compressed(msgspec.msgpack.encode(Ext(_KEYS, msgspec.msgpack.encode(keys))))
+def frame_of(content: Keys | Summary) -> bytes:
+    if isinstance(content, Summary):
+        extension = Ext(_SUMMARY, content.data)
+    else:
+        extension = Ext(_KEYS, msgspec.msgpack.encode(content))
+    return compressed(msgspec.msgpack.encode(extension))
 
 
-def content_of(frame: bytes) -> bytes | Keys | None:
-    """Decompress a frame and return its encoded reports or its keys; None if it is invalid."""
+def content_of(frame: bytes) -> bytes | Keys | Summary | None:
+    """Decompress a frame and return its encoded reports, its keys or its summary; None if it is invalid."""
     try:
         body = decompressed(frame)
         extension = extension_in(body)
         if extension is None:
             return body
+        if extension.code == _SUMMARY:
+            return Summary(bytes(extension.data))
         return _keys.decode(extension.data) if extension.code == _KEYS else None
     except UNDECODABLE:
         return None

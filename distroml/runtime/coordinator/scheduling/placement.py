@@ -23,6 +23,7 @@ from itertools import islice
 from msgspec import Struct
 from msgspec.structs import replace
 
+from distroml.common.text.quantities import first_of
 from distroml.consensus.accounting.usage import Usage, of_workers
 from distroml.model import Generation, Member
 from distroml.model.nodes.locations import NOWHERE, Domain, Location
@@ -37,6 +38,9 @@ from distroml.runtime.coordinator.scheduling.topology.rank_order import in_order
 from distroml.runtime.coordinator.scheduling.topology.whole_nodes import line_up, one_per_node_rank
 from distroml.runtime.coordinator.scheduling.topology.wishes import TopologyRequest, outside, room
 from distroml.spec.names import DEFAULT_PROJECT
+
+MAX_NAMED_NODES = 8
+"""The most nodes that a reason names."""
 
 
 class Request(Struct, frozen=True, kw_only=True):
@@ -528,7 +532,7 @@ def describe(members: Sequence[Member]) -> str:
     counts: dict[str, int] = {}
     for member in members:
         counts[member.node] = counts.get(member.node, 0) + 1
-    where = ", ".join(f"{node}({count})" for node, count in counts.items())
+    where = first_of([f"{node}({count})" for node, count in counts.items()], MAX_NAMED_NODES)
     return f"{counted(len(members), 'worker')} on {where}"
 
 

@@ -17,6 +17,7 @@ from msgspec import Struct
 from distroml.consensus.state import ClusterState
 from distroml.model import Event, Incident, Job, JobStatus
 from distroml.model.commands import Entry, Outcome
+from distroml.model.jobs.evidence.rank_lists import unpacked
 from distroml.model.jobs.traces import SpanContext, derived_id
 
 ROOT_NAME: Final = "recovery"
@@ -147,7 +148,7 @@ def _attributes(job: Job, incident: Incident) -> dict[str, AttributeValue]:
         "distroml.steps_lost": incident.steps_lost,
         "distroml.resume_step": incident.resume_step,
         "distroml.state_source": incident.source or None,
-        "distroml.collateral_ranks": incident.collateral,
+        "distroml.collateral_ranks": unpacked(incident.collateral),
         "distroml.cause.kind": cause.kind.value,
         "distroml.cause.rank": cause.rank,
         "distroml.cause.node": cause.node,

@@ -11,6 +11,7 @@ from msgspec import Struct
 from distroml.runtime.history.records import StreamKey
 from distroml.runtime.history.storage.jobs import JobHistory
 from distroml.runtime.history.storage.streams import Stream
+from distroml.spec import MAX_SCRIPT_RANKS
 
 OUTLINES_PART = 4
 """The divisor of a job's size limit that gives the limit on its downsampled summaries of evicted metrics."""
@@ -26,8 +27,8 @@ class HistoryLimits(Struct, frozen=True, kw_only=True):
     metric_stream_bytes: int = 64 * 1024 * 1024
     job_bytes: int = 256 * 1024 * 1024
     total_bytes: int = 4 * 1024 * 1024 * 1024
-    streams_per_job: int = 8192
-    """The maximum number of streams per job. Beyond it, the oldest generations are dropped."""
+    streams_per_job: int = 4 * MAX_SCRIPT_RANKS
+    """The maximum number of streams per job. Beyond it, the oldest generations are dropped. Two of the largest fit."""
     pending_bytes: int = 16 * 1024 * 1024
     """The limit on accepted but unwritten bytes over all streams. Beyond it, appends are rejected."""
     open_jobs: int = 64

@@ -27,6 +27,7 @@ from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace
 
+from distroml.common.text.quantities import first_of
 from distroml.model import Cause, FailureKind, Member
 from distroml.model.commands import VacateGeneration
 from distroml.model.jobs.evidence.causes import CauseCode
@@ -52,6 +53,7 @@ from distroml.runtime.coordinator.lifecycle.scripts import holds_state
 from distroml.runtime.coordinator.monitoring.facts import sighting_of
 from distroml.runtime.coordinator.scheduling.eligibility import barred_for, closed_to
 from distroml.runtime.coordinator.scheduling.pending_reason import named
+from distroml.runtime.coordinator.scheduling.placement import MAX_NAMED_NODES
 from distroml.runtime.coordinator.scheduling.topology.holders import hold_all_pieces
 from distroml.runtime.coordinator.scheduling.topology.hosts import Host
 from distroml.runtime.coordinator.scheduling.topology.versions import by_version, free_slots
@@ -278,9 +280,7 @@ def _left(turn: Turn, run: RunView, some: Sequence[Member] = ()) -> str:
         return f"it leaves {gpus}"
     nodes = sorted({member.node for member in members})
     ranks = ranks_text([member.rank for member in members])
-    return (
-        f"{ranks} leave{'s'[: len(members) == 1]} node{'s'[: len(nodes) != 1]} {', '.join(nodes)}"
-    )
+    return f"{ranks} leave{'s'[: len(members) == 1]} node{'s'[: len(nodes) != 1]} {first_of(nodes, MAX_NAMED_NODES)}"
 
 
 # --- growth ----------------------------------------------------------------------------------------------------

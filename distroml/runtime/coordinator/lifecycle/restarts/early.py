@@ -46,7 +46,8 @@ def endless_wait(turn: Turn, run: RunView) -> Blame | None:
         return None
     still_s = turn.now.monotonic_s - pause.since_s
     reason = f"{NOBODY}: {standstill_text(still_s)}, and all ranks waited; {limit_text(None)}"
-    hosts = {member.node for member in run.generation.members if member.rank in holdup.ranks}
+    awaited = set(holdup.ranks)
+    hosts = {member.node for member in run.generation.members if member.rank in awaited}
     return Blame(
         cause=Cause(
             kind=FailureKind.HANG,

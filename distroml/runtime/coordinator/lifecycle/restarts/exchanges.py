@@ -6,6 +6,7 @@ new leader therefore goes on with the next.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from itertools import takewhile
 from typing import Final
@@ -27,10 +28,10 @@ def exchangeable(turn: Turn, run: RunView) -> tuple[str, ...]:
     """Return the hosts of a generation whose ranks a spare host could take, in the order of their ranks."""
     if not turn.settings.whole_nodes or turn.level < Feature.SPARES_IN_TURN:
         return ()
-    nodes = [member.node for member in run.generation.members]
+    nodes = Counter(member.node for member in run.generation.members)
     taken = barred_for(run.job, turn.survey).nodes.union(nodes)
     sizes = {host.slots for host in turn.survey.hosts if not (host.closed or host.node in taken)}
-    return tuple(node for node in dict.fromkeys(nodes) if nodes.count(node) in sizes)
+    return tuple(node for node, count in nodes.items() if count in sizes)
 
 
 def with_exchange(failed: Failed) -> Failed:

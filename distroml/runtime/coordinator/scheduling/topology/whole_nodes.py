@@ -10,7 +10,8 @@ from distroml.runtime.coordinator.scheduling.topology.hosts import Host
 def one_per_node_rank(hosts: Iterable[Host], former: Sequence[str]) -> list[Host]:
     """Return the hosts without those that share a node rank with one of ``former``, or with an earlier one."""
     chosen: dict[tuple[str, str], Host] = {}
-    for host in sorted(hosts, key=lambda host: host.node not in former):
+    used = set(former)
+    for host in sorted(hosts, key=lambda host: host.node not in used):
         chosen.setdefault((host.node_rank, "" if host.node_rank else host.node), host)
     return list(chosen.values())
 
@@ -27,11 +28,11 @@ def line_up(
     The previous generation's nodes, ``former``, keep their order. New nodes replace the missing ones, in order of name.
     They are chosen from ``prepared`` first, in its order.
     """
-    staying = [node for node in former if node in slots]
+    staying, used = [node for node in former if node in slots], set(former)
     others = [
         node
         for node in dict.fromkeys([*prepared, *sorted(slots)])
-        if node in slots and node not in former
+        if node in slots and node not in used
     ]
     room = workers - sum(slots[node] for node in staying)
     largest_first = sorted(others, key=lambda node: -slots[node])

@@ -6,6 +6,7 @@ import threading
 import time
 from collections.abc import Callable
 
+from distroml.runtime.control import rendezvous_keys
 from distroml.runtime.control.messages import (
     Abort,
     Join,
@@ -19,8 +20,8 @@ from distroml.runtime.control.messages import (
 from distroml.runtime.control.protocol import generation_in_key
 from distroml.runtime.script.inside.deadline import grace_within
 
-MAX_KEYS = 4096
-"""The limit on stored rendezvous keys, for the newest generation and later ones."""
+MAX_KEYS = 2 * rendezvous_keys.MAX_KEYS
+"""The limit on stored rendezvous keys, for the newest generation and the next."""
 
 
 class Orders:
