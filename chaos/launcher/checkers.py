@@ -34,6 +34,7 @@ from chaos.launcher.schedule import (
     AMPLE_RESTARTS,
     BREAKDOWNS,
     ENDINGS,
+    LOSSES,
     SIGNALS,
     SNAPSHOT_EVERY,
     Aim,
@@ -286,10 +287,29 @@ def finishes(run: Run) -> Iterator[str]:
     step = max((record.step for record in only(Stepped, run.history)), default=0)
     got = f"we got to step {step} of {run.schedule.steps}"
     restarts = run.schedule.max_restarts
-    if run.torchrun is not None and finishers(run.torchrun):
+    if run.torchrun is not None and finishers(run.torchrun) and not _was_spared(run):
         yield f"torchrun finished, and {got}"
     elif restarts is None or restarts >= AMPLE_RESTARTS or run.schedule.keeps_state:
         yield f"hosts and restarts were enough, but {got}"
+
+
+def _was_spared(run: Run) -> bool:
+    """Return whether more lost hosts had ranks under ``distroml-run`` than under torchrun.
+
+    Of more hosts than MAX, torchrun takes those that come first, so a fault may by chance hit one that only waits.
+    """
+
+    def losses(history: Sequence[Record]) -> int:
+        count, holders = 0, dict[int, str]()
+        for record in history:
+            if isinstance(record, Stepped):
+                holders = {rank: on for rank, on in holders.items() if rank < record.world}
+                holders[record.rank] = record.machine
+            elif isinstance(record, Struck) and run.schedule.faults[record.fault].kind in LOSSES:
+                count += not set(record.machines).isdisjoint(holders.values())
+        return count
+
+    return losses(run.torchrun or ()) < losses(run.history)
 
 
 def same_result(run: Run) -> Iterator[str]:

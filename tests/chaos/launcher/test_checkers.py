@@ -157,6 +157,17 @@ def test_we_finish_what_torchrun_finishes() -> None:
     assert ours.found() == ["counts"]
 
 
+@pytest.mark.parametrize(("slot", "found"), [(0, ["finishes"]), (2, [])])
+def test_torchrun_proves_nothing_if_it_lost_only_a_waiting_host(
+    slot: int, found: list[str]
+) -> None:
+    ours, theirs = (
+        Story(Fault(kind=Kind.HOST_KILL, step=15, slots=(at,)), hosts=3, max_restarts=0)
+        for at in (0, slot)
+    )
+    assert ours.found(torchrun=theirs.recover()) == found
+
+
 def test_with_enough_restarts_we_finish_what_torchrun_does_not() -> None:
     assert Story().found(torchrun=Story()) == ["finishes"]
 
