@@ -15,6 +15,7 @@ from distroml.security.tokens import new_token
 if TYPE_CHECKING:
     from distroml.client.blocking import Client
     from distroml.client.types import JobView
+    from distroml.launcher.rendezvous.notes import Trail
 
 SUBMIT_RETRIES = 30
 
@@ -66,6 +67,8 @@ class Allotment:
     """Whether all launchers print to the same file, so that only one should tell what concerns the whole run."""
     may_lose_host: bool = False
     """Whether the run can finish without a launcher, whose task then needs to learn of that."""
+    trail: Trail | None = None
+    """Where the launcher leaves word of its run for that task."""
 
 
 @dataclass(frozen=True)

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
+from itertools import accumulate
 from typing import Final
 
 from msgspec.structs import replace
 
 from distroml.launcher.rendezvous.messages import Peer, Run, Status
 from distroml.launcher.rendezvous.options import Options
-from distroml.launcher.rendezvous.revival import MAX_ABANDONED
+from distroml.launcher.rendezvous.quorum.revival import MAX_ABANDONED
+from distroml.launcher.rendezvous.quorum.voters import founders_among
 from distroml.launcher.rendezvous.roster import Heard, named
 from distroml.launcher.rendezvous.uniqueness import are_apart, common_to, differing_word, misfit
+from distroml.spec import MAX_SCRIPT_RANKS
 
 FOUNDERS: Final = 3
 QUIET_S: Final = 1.25
@@ -67,10 +70,13 @@ class Gathering:
             statuses = alike  # the others may belong to a second job at the same endpoint
         command = common_to([status.command for status in statuses[:most]])
         peers = [status.peer for status in statuses if not differing_word(status.command, command)]
+        locations = {peer.name: peer.location for peer in peers}
+        chosen = founders_among(locations, self._own.peer.name, FOUNDERS)
         founders = tuple(
-            replace(peer, address=peer.address or address) for peer in peers[:FOUNDERS]
+            replace(peer, address=peer.address or address) for peer in peers if peer.name in chosen
         )
-        working = peers[:most]
+        totals = accumulate(peer.ranks for peer in peers[:most])
+        working = peers[: sum(total <= MAX_SCRIPT_RANKS for total in totals)]
         ranks = sorted(peer.ranks for peer in working)
         doubted = {
             peer: None for status in statuses if status.doubt for peer in status.doubt.voters
@@ -88,7 +94,7 @@ class Gathering:
             size=len(peers),
             hosts=len(working),
             last_name=working[-1].name,
-            workers=sum(ranks) + ranks[-1] * (most - len(working)),
+            workers=min(sum(ranks) + ranks[-1] * (most - len(working)), MAX_SCRIPT_RANKS),
             min_workers=sum(ranks[: self._options.fewest]),
         )
 
@@ -125,7 +131,8 @@ def _doubted(statuses: Sequence[Status], options: Options) -> str:
         # Voters read from the cache may belong to a cancelled job whose hosts are gone, so they are ignored once all
         # hosts are present.
         if status.doubt and (status.lost_job or len(statuses) < options.most):
-            silent = Counter(voter.place for voter in status.doubt.voters) - fresh
+            voters = Counter(voter.place for voter in status.doubt.voters)
+            silent = voters - Counter({place: fresh[place] for place in voters})
             if silent.total() >= status.doubt.majority:
                 return f"an answer from {named(sorted(silent))}, where this run may still be going on (another --rdzv-id begins a new one)"
     return ""

@@ -26,16 +26,18 @@ from distroml.launcher.rendezvous.knowledge import RendezvousState
 from distroml.launcher.rendezvous.member import POLL_S, Displaced, Member
 from distroml.launcher.rendezvous.messages import Peer, Run, Status
 from distroml.launcher.rendezvous.notes import Notes
-from distroml.launcher.rendezvous.options import Options, options_of
+from distroml.launcher.rendezvous.options import Options, beyond_limits, options_of
+from distroml.launcher.rendezvous.quorum.labels import LABELS_VARIABLE, labels_of, location_in
 from distroml.launcher.rendezvous.transport.calls import StatusExchange
 from distroml.launcher.rendezvous.transport.keys import Access, access_of
+from distroml.launcher.rendezvous.transport.pace import Pace
 from distroml.launcher.rendezvous.uniqueness import command_of
 from distroml.launcher.rendezvous.waits import Wait
 from distroml.launcher.signals import Signalled
+from distroml.model.nodes.locations import NOWHERE, Location
 from distroml.model.nodes.names import private_name
 from distroml.node.config.own_name import host_name
 from distroml.spec.frameworks.torchrun import Line
-from distroml.spec.node_labels import NODE_RANK_LABEL
 
 
 def meet(line: Line, host: Host, after: RendezvousRestart | None = None) -> Cluster:
@@ -46,7 +48,7 @@ def meet(line: Line, host: Host, after: RendezvousRestart | None = None) -> Clus
 
     Raises:
         NoRendezvous: the key or the options are invalid, or the endpoint serves another job.
-        ConfigError: the key or the options differ from those of the other hosts.
+        ConfigError: the key or the options differ from those of the other hosts, or the run would be too large.
         Unavailable: the other hosts did not arrive in time.
         Ended: the run that this launcher was cut off from has finished.
         OtherCommands: the launchers were required to have the same command, and do not.
@@ -57,9 +59,11 @@ def meet(line: Line, host: Host, after: RendezvousRestart | None = None) -> Clus
         access = access_of(line, host, options.endpoint.host)
     except ConfigError as error:
         raise NoRendezvous(error.detail) from None
+    if why := beyond_limits(options, host.ranks):
+        raise ConfigError(why)
     if options.unknown and after is None:
         say(f"--rdzv-conf {', '.join(options.unknown)} has no effect")
-    notes = Notes(host.environ, options, notes_success=allotment.may_lose_host)
+    notes = Notes(host.environ, options, allotment.trail)
     lost = after if isinstance(after, Displaced) else None
     with contextlib.ExitStack() as stack:
         contact, for_node = (
@@ -74,6 +78,7 @@ def meet(line: Line, host: Host, after: RendezvousRestart | None = None) -> Clus
             address=access.only_at or options.local_addr,
             port=contact.getsockname()[1],
             node_port=for_node.getsockname()[1],
+            location=_location(host),
         )
         words = [allotment.command] if allotment.command else [line.script, *line.script_args]
         status = Status(
@@ -83,7 +88,8 @@ def meet(line: Line, host: Host, after: RendezvousRestart | None = None) -> Clus
             lost_job=lost.lost_job if lost else "",
         )
         former = lost.run if lost else notes.voters.read()
-        knowledge = RendezvousState(options, status, former, notes.contacts.read())
+        hints = (*notes.contacts.read(), *(lost.hints if lost else ()))
+        knowledge = RendezvousState(options, status, former, hints)
         calls = stack.enter_context(
             contextlib.closing(StatusExchange(knowledge, access, contact, say))
         )
@@ -106,6 +112,14 @@ def meet(line: Line, host: Host, after: RendezvousRestart | None = None) -> Clus
     else:  # all ranks are on this host, and meet as they do without spares
         member.store = one_host.store_address(line)[0], 0
     return member
+
+
+def _location(host: Host) -> Location:
+    try:
+        return location_in(host.environ)
+    except ConfigError as error:
+        say(f"{LABELS_VARIABLE} has no effect. {error.detail}")
+        return NOWHERE
 
 
 def _admitted(calls: StatusExchange, options: Options) -> Run:
@@ -142,7 +156,7 @@ def _await_admissions(calls: StatusExchange, options: Options) -> None:
         if wait.overdue("the other hosts", quietly=True):
             break
         time.sleep(POLL_S)
-    time.sleep(4 * options.pause_s)
+    time.sleep(4 * Pace(calls.status.crowd).pause_s)
 
 
 def _node_settings(member: Status, options: Options, access: Access) -> dict[str, Any]:
@@ -157,9 +171,8 @@ def _node_settings(member: Status, options: Options, access: Access) -> dict[str
         "whole_nodes": True,
         "node_timeout_ms": silence_ms,
         "link_timeout_ms": silence_ms,
+        "labels": ",".join(f"{name}={value}" for name, value in labels_of(peer).items()),
     }
-    if peer.node_rank is not None:
-        settings["labels"] = f"{NODE_RANK_LABEL}={peer.node_rank}"
     if peer in run.founders:
         return settings | {"peers": _listed(run.founders)}
     return settings | {"join": _listed(run.voters), "advertise": str(peer.link)}

@@ -5,6 +5,7 @@ from __future__ import annotations
 from msgspec import Struct
 
 from distroml.consensus.transport.frames import Address
+from distroml.model.nodes.locations import NOWHERE, Location
 
 Command = tuple[str, ...]
 """A digest of each word of a script's command. An empty one stands for a word in which hosts may differ."""
@@ -24,6 +25,7 @@ class Peer(Struct, frozen=True, kw_only=True):
     """The address at which other hosts reach the launcher; empty until a connection reveals it."""
     port: int = 0
     node_port: int = 0
+    location: Location = NOWHERE
 
     @property
     def contact(self) -> Address:
@@ -117,7 +119,9 @@ class Status(Struct, frozen=True, kw_only=True):
     listens: bool = False
     """Whether this launcher listens at the endpoint."""
     is_leaving: bool = False
-    """Whether this launcher has received a signal, and only waits for its ranks to exit."""
+    """Whether this launcher takes no more part, and only waits for its ranks to exit or for the run's outcome."""
+    crowd: int = 0
+    """The number of launchers that this one knows of, which sets the pace of its calls."""
     run: Run | None = None
     has_quorum: bool = False
     generation: int | None = None
@@ -138,6 +142,10 @@ class Status(Struct, frozen=True, kw_only=True):
     """The reason the caller has to wait. Only replies set it."""
     refusal: str = ""
     """The reason the caller has to leave. Only replies set it."""
+
+    @property
+    def votes(self) -> bool:
+        return self.run is not None and any(v.name == self.peer.name for v in self.run.voters)
 
     def is_in(self, run: Run | None) -> bool:
         """Return whether this launcher is a member of the cluster of ``run``."""

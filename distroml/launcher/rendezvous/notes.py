@@ -7,21 +7,23 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import mmap
 import os
 import socket
 import threading
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
 import msgspec
+from msgspec import Struct
 from msgspec.structs import replace
 
 from distroml.common.decoders import decode_json
 from distroml.common.files import make_directory, write_durably
 from distroml.errors import UNDECODABLE
-from distroml.launcher.rendezvous.messages import Peer, Run, Status
+from distroml.launcher.rendezvous.messages import End, Peer, Run, Status
 from distroml.launcher.rendezvous.options import RUN_ID, Options
 from distroml.node.config.own_entry import is_wildcard
 from distroml.security.trust import is_loopback
@@ -29,11 +31,13 @@ from distroml.security.trust import is_loopback
 RENEW_S: Final = 3600.0
 KEEP_S: Final = 24 * RENEW_S
 CHECK_S: Final = 2.0
+TRAIL_BYTES: Final = 128 * 1024
 
 
 def cache_directory(environ: Mapping[str, str]) -> Path:
-    """Return the folder in which the user's launchers store state between starts."""
-    return Path(os.path.expanduser(environ.get("XDG_CACHE_HOME") or "~/.cache"), "distroml", "run")
+    """Return the folder in which the user's launchers store state between starts. Without a home, it cannot be made."""
+    cache = os.path.expanduser(environ.get("XDG_CACHE_HOME") or "~/.cache")
+    return Path(os.devnull if cache.startswith("~") else cache, "distroml", "run")
 
 
 class VoterCache:
@@ -66,6 +70,7 @@ class VoterCache:
             return
         if not member.has_quorum and member.peer not in run.voters:
             run = replace(run, voters=(*run.voters, member.peer))
+        run = replace(run, size=0)  # or all hosts would write whenever one comes or goes
         if run == self._written and time.monotonic() < self._written_s + RENEW_S:
             return
         self._written, self._written_s = run, time.monotonic()
@@ -127,7 +132,7 @@ class ContactFile:
 
 
 class SuccessFile:
-    """The empty file that tells the task of a lost launcher that its run has finished."""
+    """The empty file that says that a run has finished, for the task of a lost launcher that was cut off at the end."""
 
     def __init__(self, directory: Path, options: Options) -> None:
         self._path = directory / f"{_name_of(options)}.finished"
@@ -147,6 +152,35 @@ class SuccessFile:
             self._path.unlink()
 
 
+class LastWords(Struct, frozen=True):
+    """What a launcher last knew of its run."""
+
+    run: Run | None = None
+    hints: Sequence[Peer] = ()
+    """Some members besides the voters."""
+    end: End | None = None
+
+
+class Trail:
+    """Memory that a process shares with the launcher that it forks, and reads once that launcher has ended."""
+
+    def __init__(self) -> None:
+        self._memory = mmap.mmap(-1, TRAIL_BYTES)
+        self._kept: object = None
+
+    def keep(self, member: Status, hints: Callable[[], Sequence[Peer]]) -> None:
+        if (member.run, member.end) != self._kept:
+            self._kept = member.run, member.end
+            text = msgspec.json.encode(LastWords(member.run, hints(), member.end)) + b"\n"
+            self._memory[: len(text)] = text[:TRAIL_BYTES]
+
+    def read(self) -> LastWords:
+        try:
+            return decode_json(self._memory[:].partition(b"\n")[0], type=LastWords)
+        except UNDECODABLE:  # the launcher has joined no run, or was killed while it wrote
+            return LastWords()
+
+
 def _name_of(options: Options) -> str:
     # Hosts may share a directory, and a loopback endpoint is a different one on each host.
     host = options.endpoint.host
@@ -156,24 +190,28 @@ def _name_of(options: Options) -> str:
 
 
 class Notes:
-    """The files of one launcher."""
+    """The files of one launcher, and the trail for the process that outlives it, if there is one."""
 
     def __init__(
-        self, environ: Mapping[str, str], options: Options, *, notes_success: bool = False
+        self, environ: Mapping[str, str], options: Options, trail: Trail | None = None
     ) -> None:
-        self._notes_success = notes_success
+        self._trail = trail
         self.success = SuccessFile(cache_directory(environ), options)
         self.voters = VoterCache(cache_directory(environ), options)
         self.contacts = ContactFile(Path.cwd(), options)
 
-    def keep(self, member: Status) -> None:
+    def keep(self, member: Status, hints: Callable[[], Sequence[Peer]]) -> None:
+        if self._trail:
+            self._trail.keep(member, hints)
         self.contacts.keep(member)
         self.voters.keep(member)
 
     def close(self, member: Status) -> None:
         """Delete what no other launcher needs, now that this one leaves its run."""
         if member.end and not member.end.successor:
-            if self._notes_success and member.end.exit_code == 0:
+            if self._trail:
+                self._trail.keep(member, tuple)
+            if self._trail and member.end.exit_code == 0:
                 self.success.write()  # first, since the missing voters say that the run is over
             self.voters.remove()
         self.contacts.remove()

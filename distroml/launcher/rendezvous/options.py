@@ -10,6 +10,7 @@ from distroml import __version__
 from distroml.consensus.transport.frames import Address
 from distroml.errors import ConfigError
 from distroml.node.config.addresses import parse_address
+from distroml.spec import MAX_HOSTS, MAX_SCRIPT_RANKS
 from distroml.spec.frameworks.torchrun import C10D_PORT, STATIC_PORT, Line
 
 RUN_ID: Final = "--rdzv-id"
@@ -47,16 +48,6 @@ class Options:
     node_timeout_s: float
     unknown: tuple[str, ...]
     """Unrecognized keys of ``--rdzv-conf``. They are not errors, since torchrun accepts any key."""
-
-    @property
-    def pause_s(self) -> float:
-        """The interval between a launcher's calls, which limits the endpoint to about 100 calls per second."""
-        return max(0.25, self.most / 100)
-
-    @property
-    def expiry_s(self) -> float:
-        """The time after which a launcher that has not called again counts as gone."""
-        return 2.0 + 3 * self.pause_s
 
     @property
     def lease_s(self) -> float:
@@ -98,7 +89,7 @@ def options_of(line: Line, *, has_all_hosts: bool = False) -> Options:
     return Options(
         endpoint=_endpoint(line, is_static),
         fewest=fewest,
-        most=most,
+        most=most if is_static else min(most, MAX_HOSTS),
         node_rank=line.node_rank if is_static else None,
         is_host=line.node_rank == 0 if is_static else _take_flag(conf, "is_host"),
         local_addr=_with_port(line.local_addr, 1, "--local-addr").host if line.local_addr else "",
@@ -113,6 +104,21 @@ def options_of(line: Line, *, has_all_hosts: bool = False) -> Options:
         node_timeout_s=min(max(silence_s, NODE_TIMEOUTS_S[0]), NODE_TIMEOUTS_S[1]),
         unknown=tuple(conf),
     )
+
+
+def beyond_limits(options: Options, ranks: int) -> str:
+    """Return why no run can have the hosts that it needs for its start, with ``ranks`` on each, or an empty string."""
+    limit = f"a run can have at most {MAX_HOSTS:,} hosts, including spares"
+    if (hosts := options.fewest if options.node_rank is None else options.most) > MAX_HOSTS:
+        return f"--nnodes asks for {hosts:,} hosts, but {limit}."
+    if options.node_rank is not None and options.node_rank >= MAX_HOSTS:
+        return f"--node-rank is {options.node_rank}, but {limit}."
+    if (total := options.fewest * ranks) > MAX_SCRIPT_RANKS:
+        return (
+            f"{options.fewest:,} hosts with {ranks} ranks each make {total:,} ranks, but a run can have at most "
+            f"{MAX_SCRIPT_RANKS:,}. Lower --nnodes or --nproc-per-node."
+        )
+    return ""
 
 
 def difference(here: dict[str, str], there: dict[str, str]) -> str:

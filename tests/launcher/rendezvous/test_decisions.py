@@ -1,18 +1,25 @@
 """When launchers found a run or join one, and who votes; in virtual time."""
 
 import functools
+from string import ascii_lowercase
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from distroml.errors import ConfigError
 from distroml.launcher.rendezvous.knowledge import Quorum, RendezvousState
 from distroml.launcher.rendezvous.messages import End, Peer, Status
 from distroml.launcher.rendezvous.notes import ContactFile, VoterCache
-from distroml.launcher.rendezvous.options import options_of
+from distroml.launcher.rendezvous.options import beyond_limits, options_of
+from distroml.launcher.rendezvous.quorum.census import Census
+from distroml.launcher.rendezvous.quorum.labels import contact_in, labels_of, location_in
+from distroml.launcher.rendezvous.quorum.voters import before_leaving, next_change
 from distroml.launcher.rendezvous.uniqueness import command_of, common_to, differing_word
-from distroml.launcher.rendezvous.voters import before_leaving, next_change
+from distroml.model.nodes.locations import NOWHERE, Location
 from distroml.spec.frameworks.torchrun import parse
+from distroml.spec.node_labels import parse_labels
 from tests.launcher.launches import until
 
 C10D = "--rdzv-backend c10d --rdzv-endpoint a --nnodes"
@@ -24,11 +31,11 @@ def options(words, **variables):
 
 def launcher(name, words=f"{C10D} 2", former=None, lost_job="", ranks=2, command="train.py", at=0):
     """The first letter of its name is its host. That of ``a`` listens at the endpoint."""
-    given = options(words)
-    peer = Peer(name=name, host=name[0], ranks=ranks, node_rank=given.node_rank, started_at=at)
+    asked = options(words)
+    peer = Peer(name=name, host=name[0], ranks=ranks, node_rank=asked.node_rank, started_at=at)
     digests = command_of(command.split(), peer.host, b"")
-    status = Status(peer=peer, terms=given.terms, command=digests, lost_job=lost_job)
-    known = RendezvousState(given, status, former)
+    status = Status(peer=peer, terms=asked.terms, command=digests, lost_job=lost_job)
+    known = RendezvousState(asked, status, former)
     if peer.host == "a":
         known.listen(at)
     return known
@@ -44,8 +51,9 @@ def gather(first, *others, seconds=range(4)):
 
 
 def observe(member, voters, now, size=None):
-    size = size or len(voters)
-    member.observe(voters, Quorum(size, size), now)
+    hosts = "abcde"[: size or len(voters)]
+    census = Census([{"name": name, "status": "ALIVE"} for name in hosts])
+    member.observe(voters, Quorum(set(hosts), census), now)
 
 
 def running(hosts="abc", words=f"{C10D} 2", voters=None, command="train.py"):
@@ -198,10 +206,12 @@ def test_a_note_holds_up_only_an_incomplete_set_of_hosts():
 def test_hosts_share_a_note_only_if_they_mean_the_same_endpoint(
     tmp_path, monkeypatch, endpoint, is_shared
 ):
-    given, member = options(f"--master-addr {endpoint}"), running()[0].status
-    VoterCache(tmp_path, given).keep(member)
+    asked, member = options(f"--master-addr {endpoint}"), running()[0].status
+    VoterCache(tmp_path, asked).keep(member)
     monkeypatch.setattr("socket.gethostname", lambda: "another-host")
-    assert VoterCache(tmp_path, given).read() == (member.run if is_shared else None)
+    assert VoterCache(tmp_path, asked).read() == (
+        replace(member.run, size=0) if is_shared else None
+    )
 
 
 @pytest.mark.parametrize(("nnodes", "named"), [("1:2", "ab"), ("2", "")])
@@ -283,7 +293,7 @@ def test_a_launcher_that_waited_for_another_command_does_not_join_its_next_start
 @pytest.mark.parametrize(("name", "ends"), [("a2", True), ("b2", False)])
 def test_a_run_that_lacks_a_host_ends_only_if_its_remaining_one_is_started_anew(name, ends):
     first = running("ab", voters="a")[0]
-    first.observe("a", Quorum(1, 1), 20)
+    observe(first, "a", 20)
     gather(first, launcher(name, command="other.py", at=20), seconds=[20])
     assert bool(first.status.end) is ends
 
@@ -352,25 +362,25 @@ def test_a_last_change_of_the_voters_counts_although_the_node_has_no_leader():
 
 def test_a_member_follows_a_revival_unless_it_has_seen_a_later_generation():
     members = running("abcde", f"{C10D} 1:5")
-    heir, follower = members[3:]
+    heir, follower = members[1::2]
     late = running("abcde", f"{C10D} 1:5")[2]
     for one in (follower, late):
         one.observe((), None, 5)
     late.update(generation=2)
     new = launcher("a2", f"{C10D} 1:5", at=5)
-    assert stranded(heir, follower, new, seconds=range(5, 12), gone=members[:3])
+    assert stranded(heir, follower, new, seconds=range(5, 12), gone=members[::2])
     gather(heir, follower, late, seconds=[12])
     assert follower.status.is_in(heir.status.run)
     assert late.status.end.successor == heir.status.run
 
 
 def settled(decide, voters, alive):
-    voters, alive = set(voters), set(alive)
-    for _ in range(10):
+    voters = set(voters)
+    for _ in range(20):
         if not (change := decide(voters, alive)):
             return "".join(sorted(voters))
         voters = voters | {change.node} if change.votes else voters - {change.node}
-        assert 2 * len(voters & alive) > len(voters)
+        assert 2 * len(voters.intersection(alive)) > len(voters)
     pytest.fail("the voters keep changing")
 
 
@@ -383,13 +393,26 @@ def settled(decide, voters, alive):
         ("abc", "bc", "", "b"),
         ("abc", "bc", "a", "abc"),
         ("abc", "bcd", "", "bcd"),
-        ("abc", "abcdefg", "", "abcde"),
+        ("abc", "abcde", "", "abcde"),
+        ("a", "abcdefghijklmnopq", "", "aeimq"),
+        ("abcde", "abcdefghijklmnopq", "", "aeknq"),
         ("abcde", "bcdf", "", "bcd"),
     ],
 )
 def test_voters_follow_the_living_hosts(voters, alive, awaited, expected):
     decide = functools.partial(next_change, awaited=set(awaited), endpoint="a", leader="b")
-    assert settled(decide, voters, alive) == expected
+    assert settled(decide, voters, dict.fromkeys(alive, NOWHERE)) == expected
+
+
+@given(
+    st.lists(st.sampled_from("123456"), min_size=5, max_size=26), st.randoms(use_true_random=False)
+)
+def test_voters_come_to_rest_in_as_many_racks_as_possible(racks, draw):
+    alive = {name: Location(rack=rack) for name, rack in zip(ascii_lowercase, racks, strict=False)}
+    decide = functools.partial(next_change, awaited=set(), endpoint="a", leader="a")
+    voters = settled(decide, {"a", *draw.sample(sorted(alive), 2)}, alive)
+    assert len(voters) == 5
+    assert len({alive[voter] for voter in voters}) == min(5, len(set(racks)))
 
 
 @pytest.mark.parametrize(
@@ -397,4 +420,83 @@ def test_voters_follow_the_living_hosts(voters, alive, awaited, expected):
     [("a", "ab", "b"), ("abc", "ab", "b"), ("abc", "abc", "abc"), ("a", "a", "a")],
 )
 def test_a_host_that_leaves_takes_no_quorum_with_it(voters, alive, expected):
-    assert settled(functools.partial(before_leaving, leaver="a"), voters, alive) == expected
+    assert settled(functools.partial(before_leaving, leaver="a"), voters, set(alive)) == expected
+
+
+@pytest.mark.parametrize(
+    ("words", "ranks", "named"),
+    [
+        (f"{C10D} 1024", 8, ""),
+        (f"{C10D} 1:100000", 8, ""),
+        (f"{C10D} 1025", 8, "8,200 ranks, but a run can have at most 8,192"),
+        (f"{C10D} 2000", 1, "2,000 hosts, but a run can have at most 1,280"),
+        ("--nnodes 1:2000", 1, "2,000 hosts"),
+        ("--nnodes 2 --node-rank 1280", 1, "--node-rank is 1280"),
+    ],
+)
+def test_only_what_a_start_needs_counts_toward_the_limits(words, ranks, named):
+    why = beyond_limits(options(words), ranks)
+    assert named in why
+    assert bool(why) is bool(named)
+
+
+def test_hosts_whose_ranks_would_pass_the_limit_begin_as_spares():
+    hosts = (launcher(name, f"{C10D} 1:3", ranks=4000) for name in "abc")
+    run = gather(*hosts)
+    assert (run.hosts, run.size, run.min_workers, run.workers) == (2, 3, 4000, 8192)
+
+
+def test_a_full_run_refuses_a_further_host(monkeypatch):
+    monkeypatch.setattr("distroml.launcher.rendezvous.knowledge.MAX_HOSTS", 3)
+    first, late = running()[0], launcher("d")
+    gather(first, late, seconds=[5])
+    assert "already has 3 hosts" in late.error
+
+
+def test_the_pace_follows_the_hosts_that_have_come_and_not_the_maximum():
+    first, *others = (launcher(f"{'b' if n else 'a'}{n}", f"{C10D} 1:1000") for n in range(200))
+    gather(first, others[0])
+    assert others[0].pace.pause_s == 0.25
+    gather(first, *others, seconds=range(4, 7))
+    others[0].advance("", 7, 7)
+    assert others[0].pace.pause_s == 1
+
+
+def test_an_observer_is_not_admitted_but_is_told_the_end():
+    first, second, third = running()
+    observer = launcher("d")
+    observer.update(is_leaving=True)
+    gather(first, second, third, observer, seconds=[5])
+    assert observer.status.run is None
+    assert observer.hears_lost_job(5)
+    first.end(End(0, "it finished"))
+    gather(first, second, third, seconds=[6, 7])
+    assert first.uninformed(7) == ["d"]
+    gather(first, observer, seconds=[7, 8])
+    assert (observer.status.end, first.uninformed(8)) == (first.status.end, [])
+
+
+@pytest.mark.parametrize(
+    ("address", "pattern", "labels", "expected"),
+    [
+        ("top.mid.s3.gpu-1", "switch.switch.switch.node", "", Location(switch="s3")),
+        ("top.s[0-3].gpu-1.lan", "switch.switch.node", "", Location(switch="s-0-3")),
+        ("..gpu-1", "switch.switch.node", "", NOWHERE),
+        ("b7.gpu-1", "block.node", "", Location(rack="b7")),
+        ("ring1:2.gpu-1", "ring:position.node", "", Location(switch="ring1")),
+        ("gpu-1.lan", "node", "pool=a100", NOWHERE),
+        ("b7.gpu-1", "block.node", "zone=west,rack=4", Location("west", "4")),
+    ],
+)
+def test_failure_domains_come_from_the_user_or_from_slurm(address, pattern, labels, expected):
+    environ = {"SLURM_TOPOLOGY_ADDR": address, "SLURM_TOPOLOGY_ADDR_PATTERN": pattern}
+    assert location_in(environ | {"DISTROML_LABELS": labels}) == expected
+
+
+@pytest.mark.parametrize(
+    "address", ["10.0.0.7", "::1", "fd00::7", "gpu_1.lan", "a" * 64, "fe80::1%ib0"]
+)
+def test_a_launchers_address_travels_in_valid_labels_or_not_at_all(address):
+    peer = Peer(name="a", host="a", ranks=1, address=address, port=7)
+    found = contact_in(parse_labels(labels_of(peer)))
+    assert found == (None if len(address) > 63 or "%" in address else peer.contact)

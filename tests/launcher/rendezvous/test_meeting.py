@@ -120,3 +120,8 @@ def test_a_single_host_does_without_an_endpoint_that_serves_another_id(join):
     join("--nnodes 1")
     with pytest.raises(NoRendezvous):
         join("--nnodes 1 --rdzv-id 7")
+
+
+def test_a_run_past_the_limit_is_refused_before_any_wait(join):
+    with pytest.raises(ConfigError, match="at most 1,280 hosts"):
+        join("--nnodes 1281")

@@ -3,16 +3,22 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 
 from distroml.errors import Unavailable
+from distroml.runtime.history.placement import MAX_NODES_KEEPING_ALL
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, eq=False)
 class Job:
     key: str
     generation: int = 0
     working: tuple[str, ...] = ()
     """The nodes with ranks, in rank order; empty while the job waits for hosts."""
+
+    @cached_property
+    def hosts(self):
+        return frozenset(self.working)
 
 
 @dataclass
@@ -24,19 +30,24 @@ class Cluster:
     leader: str = ""
     led_s: float | None = None
     """Since when the cluster has had a leader."""
+    voted: set[str] = field(default_factory=set)
+    """All nodes that have been voters."""
+    listed: list[dict] | None = None
+    """The answer to a request for the nodes, until the next turn."""
 
     def turn(self, world, cluster_id):
         """Elect a leader if possible, and do what its coordinator would."""
         nodes = [one for one in world.launchers() if one.cluster_id == cluster_id and one.is_awake]
         sides = [[one for one in nodes if one.host.side == side] for side in world.SIDES]
         led = next((side for side in sides if 2 * self._votes(side) > len(self.voters)), [])
+        self.voted |= self.voters
+        names, self.listed = {one.name for one in led}, None
         for one in nodes:
-            one.has_leader = one in led
+            one.has_leader = one.name in names
         if not led:
             self.led_s = None
             return
         self.led_s = world.now if self.led_s is None else self.led_s
-        names = {one.name for one in led}
         if self.leader not in names & self.voters:
             self.leader = min(names & self.voters)
         self.heard_s |= dict.fromkeys(names, world.now)
@@ -58,9 +69,11 @@ class Cluster:
 
     def _place(self, world, reachable):
         job, options = self.job, world.options
-        lost = set(job.working) - self.alive
+        lost = job.hosts - self.alive
         if job.working and not lost:
             return
+        if options.max_restarts is not None and job.generation > options.max_restarts:
+            return  # as the coordinator does for hosts whose connections it has not seen close
         staying = [name for name in job.working if name in reachable]
         ranks = {}
         for name in (*staying, *sorted(reachable - set(staying))):
@@ -90,21 +103,21 @@ class Api:
         listed = [{"name": name, "leads": name == leader} for name in self._launcher.voters]
         return {"voters": listed, "may_fail": (len(listed) - 1) // 2}
 
-    def nodes(self):
-        cluster = self._cluster
-        return {
-            "nodes": [
-                {
-                    "name": name,
-                    "status": "ALIVE" if name in cluster.alive else "LOST",
-                    "leader": name == cluster.leader,
-                    "self": name == self._launcher.name,
-                    "slots": 1,
-                    "heartbeat_age_s": None,
-                }
-                for name in cluster.heard_s
-            ]
-        }
+    def nodes(self, *, brief):
+        cluster, by_name = self._cluster, self._launcher.world.by_name
+        self._launcher.counts["lists of nodes"] += 1
+        cluster.listed = cluster.listed or [
+            {
+                "name": name,
+                "status": "ALIVE" if name in cluster.alive else "LOST",
+                "slots": by_name[name].status.peer.ranks,
+                "slots_used": int(cluster.job is not None and name in cluster.job.hosts),
+                "heartbeat_age_s": None,
+                "labels": by_name[name].labels,
+            }
+            for name in cluster.heard_s
+        ]
+        return {"nodes": cluster.listed}
 
     def add_voter(self, name):
         self._change(self._cluster.voters | {name}, needed=name)
@@ -125,10 +138,13 @@ class Api:
     def job(self):
         if (job := self._launcher.job) is None:
             return None
+        own = job.hosts & {self._launcher.name}
+        shown = own if self._launcher.status.run.size > MAX_NODES_KEEPING_ALL else job.working
         return {
             "status": "RUNNING" if job.working else "RECOVERING",
             "generation": job.generation,
             "restarts": max(0, job.generation - 1),
             "reason": "",
-            "workers": [{"node": name, "phase": "TRAINING"} for name in job.working],
+            "workers": [{"node": name, "phase": "TRAINING"} for name in shown],
+            "current_generation": {"world_size": len(job.working)},
         }

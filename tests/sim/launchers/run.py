@@ -6,7 +6,7 @@ import random
 
 from tests.sim.launchers.world import TICK_S, Host, World
 
-NNODES = ("1", "2", "2", "3", "4", "1:2", "1:3", "2:3", "2:5")
+NNODES = ("1", "2", "2", "3", "4", "1:2", "1:3", "2:3", "2:5", "2:7", "3:8")
 FAULTS = (
     "kill",
     "terminate",
@@ -28,16 +28,15 @@ class Violation(Exception):
 class Play:
     """One seed's schedule. The play is also the scheduler, which replaces hosts and restarts launchers."""
 
-    def __init__(self, seed):
+    def __init__(self, seed, world=None):
         self.random = draw = random.Random(seed)
         nnodes = draw.choice(NNODES)
         count = int(nnodes.rpartition(":")[2]) + draw.choice((0, 0, 1, 2))
         backend = draw.choice(("static", "c10d"))
-        self.world = World(seed, backend, nnodes, count)
-        self.world.note(f"{backend}, --nnodes {nnodes}, {count} hosts")
+        self.world = world or World(seed, backend, nnodes, count)
         self.kinds = draw.sample(FAULTS, draw.randint(1, 3))
         self.later, self.struck = [], set()
-        self.count = count
+        self.count = len(self.world.hosts)
         self.first_job = None
         self.is_job_known = True
         """Whether some launcher has had the job's state at all times, and could be found by newcomers."""
@@ -64,14 +63,14 @@ class Play:
     def after(self, delay_s, action, *arguments):
         self.later.append((self.world.now + delay_s, action, arguments))
 
-    def until(self, what, condition, *, restarts=False):
-        for _ in range(int(CALM_S / TICK_S)):
+    def until(self, what, condition, *, restarts=False, limit_s=CALM_S):
+        for _ in range(int(limit_s / TICK_S)):
             if condition():
                 return
             if restarts:
                 self.restart_launchers()
             self.tick()
-        waits = {one.name: one.state.waits_for for one in self.world.launchers()}
+        waits = {one.name: one.state.waits_for for one in self.world.launchers()[:12]}
         raise Violation(f"{what} did not happen; the launchers wait for {waits}")
 
     def is_settled(self):
@@ -115,7 +114,7 @@ class Play:
         ]
         if not hosts:
             return
-        victims = draw.sample(hosts, min(len(hosts), draw.choice((1, 1, 1, 2, 3))))
+        victims = draw.sample(hosts, min(len(hosts), draw.choice((1, 1, 1, 2, 3, 5))))
         world.note(f"FAULT {kind}: {[host.name for host in victims]}")
         self.struck.add(kind)
         lasts_s, side = draw.choice((1, 3, 5, 8, 20)), draw.choice(world.SIDES[1:])

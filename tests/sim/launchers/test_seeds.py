@@ -5,7 +5,8 @@ import re
 
 import pytest
 
-from distroml.launcher.rendezvous import knowledge, revival
+from distroml.launcher.rendezvous import knowledge
+from distroml.launcher.rendezvous.quorum import revival
 from distroml.launcher.rendezvous.uniqueness import Claim
 from tests.sim.launchers import world
 from tests.sim.launchers.run import Play, Violation, violation_of
@@ -39,8 +40,7 @@ def test_running_ranks_outwait_a_short_join_timeout_but_not_for_ever(
     monkeypatch, outage_s, goes_on
 ):
     monkeypatch.setattr(world, "CONF", "join_timeout=10")
-    play = Play(0)
-    play.world = pair = World(0, "static", "2", 2)
+    play = Play(0, pair := World(0, "static", "2", 2))
     with pair.virtual_time():
         for host in pair.hosts:
             pair.start(host)
@@ -55,8 +55,7 @@ def test_running_ranks_outwait_a_short_join_timeout_but_not_for_ever(
 def test_only_the_lease_keeps_a_host_that_is_cut_off_from_training(monkeypatch, has_lease):
     if not has_lease:
         monkeypatch.setattr(knowledge.RendezvousState, "may_be_replaced", lambda *_: False)
-    play = Play(0)
-    play.world = three = World(0, "static", "1", 3)
+    play = Play(0, three := World(0, "static", "1", 3))
     with three.virtual_time():
         for host in three.hosts:
             three.start(host)

@@ -4,19 +4,26 @@ from __future__ import annotations
 
 import contextlib
 import random
+from collections import Counter
 from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
 
 from distroml.errors import Unavailable
 from distroml.launcher.cluster import Ended
-from distroml.launcher.rendezvous import member, waits
+from distroml.launcher.rendezvous import member, notes, waits
 from distroml.launcher.rendezvous.knowledge import RendezvousState
 from distroml.launcher.rendezvous.member import Displaced, Member
 from distroml.launcher.rendezvous.messages import End, Peer, Status
 from distroml.launcher.rendezvous.options import options_of
+from distroml.launcher.rendezvous.quorum.labels import labels_of
+from distroml.launcher.rendezvous.quorum.voters import before_leaving
+from distroml.launcher.rendezvous.transport.calls import VOTER_PAUSE_S
 from distroml.launcher.rendezvous.uniqueness import command_of
-from distroml.launcher.rendezvous.voters import before_leaving
+from distroml.model.nodes.locations import NOWHERE, Location
+from distroml.model.nodes.names import private_name
 from distroml.spec.frameworks.torchrun import parse
 from tests.sim.launchers.cluster import Api, Cluster, Job
 
@@ -35,22 +42,24 @@ class Host:
     is_on: bool = True
     is_paused: bool = False
     launcher: Launcher | None = None
+    location: Location = NOWHERE
 
 
 class Launcher:
-    """One ``distroml-run``. It plays the calls' thread, the voter cache and the local host for its ``Member``."""
+    """One ``distroml-run``. It plays the calls' thread and the local host for its ``Member``, and counts what they do."""
 
     def __init__(self, world, host, argument, after=None):
         self.world, self.host, self.argument = world, host, argument
         options = world.options_at(host.place)
-        self.name = f"{host.place}-{host.name}-{world.next_number()}"
+        self.name = private_name(host.name, host.place, world.next_number().to_bytes(3))
         peer = Peer(
             name=self.name,
             host=host.name,
-            ranks=1,
+            ranks=world.ranks,
             node_rank=options.node_rank,
             started_at=world.now,
             address=host.name,
+            location=host.location,
         )
         status = Status(
             peer=peer,
@@ -58,15 +67,22 @@ class Launcher:
             command=command_of(["train.py", argument], host.name, b""),
             lost_job=after.lost_job if after else "",
         )
-        self.state = RendezvousState(options, status, after.run if after else None)
+        former, hints = (after.run, after.hints) if after else (None, ())
+        self.state = RendezvousState(options, status, former, hints)
         self.member = self.job = self.cluster_id = self.on_news = self.exits_s = None
         self.has_leader = self.is_suspended = False
-        self._answered_s = {}
+        self.counts, self.callers = Counter(), set()
+        self._lines, self._due_s, self._news = set(), {}, None
+        self._cache = notes.VoterCache(Path(host.name), options)
         world.by_name[self.name] = self
 
     @property
     def status(self):
         return self.state.status
+
+    @cached_property
+    def labels(self):
+        return labels_of(self.status.peer)
 
     @property
     def is_running(self):
@@ -79,8 +95,10 @@ class Launcher:
     def knowledge(self):
         return contextlib.nullcontext(self.state)
 
-    def keep(self, status):
-        """Keep no voter cache, as on hosts without a shared home."""
+    def keep(self, status, hints):
+        """Write the voter cache, which no launcher reads, as on hosts without a shared home."""
+        self.world.writer = self
+        self._cache.keep(status)
 
     def wake(self):
         """Do nothing, since the member is checked in every tick."""
@@ -103,27 +121,58 @@ class Launcher:
         if self.host.place == 0 and not self.status.listens and not self.status.end:
             state.listen(now)
         state.advance(f"run-{world.next_number()}", now, now)
-        if state.calls_endpoint:
+        if state.news != self._news:
+            self._news, self._due_s = state.news, {}
+        if state.calls_endpoint and now >= self._due_s.get("", 0):
+            self._due_s[""] = now + (VOTER_PAUSE_S if self.status.votes else state.pace.pause_s)
             callee = world.endpoint.launcher if world.reaches(self.host, world.endpoint) else None
+            self.counts["calls"] += 1
             if callee and callee.status.listens and (reply := self._call(callee)):
                 state.endpoint_replied(reply, now)
             else:
                 state.endpoint_failed("no answer", now)
-        for peer in state.contacts(now):
-            callee = world.by_name[peer.name]
-            was_connected = now - self._answered_s.get(peer.name, -9) <= 2 * TICK_S
-            is_reached = world.reaches(self.host, callee.host)
-            if (is_reached and not callee.is_running) or (
-                was_connected and peer.name in world.hung_up
-            ):
+        peers = {peer.name: peer for peer in state.contacts(now)}
+        for name in self._lines - peers.keys():
+            self._close_line(world.by_name[name])
+        for peer in peers.values():
+            self._attend(peer, world.by_name[peer.name])
+        connections = len(peers) + len(self.callers)
+        self.counts["connections"] = max(self.counts["connections"], connections)
+
+    def _attend(self, peer, callee):
+        world, state, now = self.world, self.state, self.world.now
+        if peer.name in self._lines and peer.name in world.hung_up:
+            self._close_line(callee)
+            state.peer_replied(peer, None, now)
+        elif now >= self._due_s.get(peer.name, 0):
+            self._due_s[peer.name] = now + state.peer_pause_s
+            self.counts["calls"] += 1
+            self._close_line(callee)
+            if not world.reaches(self.host, callee.host):
+                state.peer_was_silent(peer)
+            elif not callee.is_running:
                 state.peer_replied(peer, None, now)
-            elif is_reached and (reply := self._call(callee)):
-                self._answered_s[peer.name] = now
+            elif reply := self._call(callee):
                 state.peer_replied(peer, reply, now)
+                if self.status.run:
+                    self._lines.add(peer.name)
+                    callee.callers.add(self.name)
+
+    def _close_line(self, callee):
+        self._lines.discard(callee.name)
+        callee.callers.discard(self.name)
+
+    def hang_up(self, *, is_seen):
+        """Drop the connections of this launcher, which has exited."""
+        for callee in [self.world.by_name[name] for name in sorted(self._lines)]:
+            self._close_line(callee)
+            if is_seen and callee.is_awake:
+                callee.state.caller_hung_up(self.status, self.world.now)
 
     def _call(self, callee):
+        callee.counts["answers"] += 1
         reply = callee.state.answer(self.status, self.world.now)
-        return None if self.world.random.random() < LOSS else reply
+        return None if self.world.random.random() < self.world.loss else reply
 
     def act(self):
         """Do what the launcher's main thread would do in one tick."""
@@ -191,10 +240,12 @@ class World:
 
     SIDES = (0, 1, 2)
 
-    def __init__(self, seed, backend, nnodes, count):
+    def __init__(self, seed, backend, nnodes, count, *, ranks=1, words="", loss=LOSS):
         self.random, self.now, self.story = random.Random(seed), 0.0, []
+        self.ranks, self.loss, self.writer = ranks, loss, None
         self._words = (
             f"--rdzv-backend {backend} --rdzv-endpoint first --nnodes {nnodes} --rdzv-conf {CONF}"
+            f" {words}"
         )
         self._number, self._options = 0, {}
         self.options = self.options_at(0)
@@ -202,6 +253,7 @@ class World:
         self.endpoint = self.hosts[0]
         """The host to which the endpoint's name resolves for the others."""
         self.by_name, self.clusters, self.hung_up = {}, {}, set()
+        self.note(f"{backend}, --nnodes {nnodes} {words}, {count} hosts")
 
     def options_at(self, place):
         if place not in self._options:
@@ -228,9 +280,11 @@ class World:
 
     def kill(self, host, *, closes_connections=True):
         """End a host's launcher. Only hosts that reach it see its connections close."""
-        if host.launcher and closes_connections and len({one.side for one in self.hosts}) == 1:
-            self.hung_up.add(host.launcher.name)
-        host.launcher = None
+        if launcher := host.launcher:
+            is_seen = closes_connections and all(one.side == host.side for one in self.hosts)
+            self.hung_up |= {launcher.name} if is_seen else set()
+            host.launcher = None
+            launcher.hang_up(is_seen=is_seen)
 
     def tick(self):
         self.now += TICK_S
@@ -249,9 +303,12 @@ class World:
         """Return the launchers of each generation whose ranks all run and reach each other."""
         groups = {}
         for one in self.launchers():
-            if one.job and one.name in one.job.working and one.is_awake and not one.is_suspended:
+            if one.job and one.name in one.job.hosts and one.is_awake and not one.is_suspended:
                 groups.setdefault((one.job, one.host.side), []).append(one)
         return [group for (job, _), group in groups.items() if len(group) == len(job.working)]
+
+    def _count_file_call(self, *_, **__):
+        self.writer.counts["file calls"] += 1
 
     @contextlib.contextmanager
     def virtual_time(self):
@@ -260,4 +317,7 @@ class World:
         with contextlib.ExitStack() as stack:
             for module in (member, waits):
                 stack.enter_context(mock.patch.multiple(module, time=clock, say=self.note))
+            stack.enter_context(mock.patch.object(member, "tell"))
+            files = dict.fromkeys(("make_directory", "write_durably"), self._count_file_call)
+            stack.enter_context(mock.patch.multiple(notes, time=clock, **files))
             yield

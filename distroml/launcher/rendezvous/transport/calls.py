@@ -10,8 +10,10 @@ import socket
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
+from functools import partial
 from typing import Final
 
+from distroml.common.host import open_files
 from distroml.consensus.transport.frames import Address
 from distroml.launcher.console import FAILED_EXIT
 from distroml.launcher.rendezvous import network
@@ -20,15 +22,17 @@ from distroml.launcher.rendezvous.messages import End, Peer, Status
 from distroml.launcher.rendezvous.options import difference
 from distroml.launcher.rendezvous.transport.keys import Access
 from distroml.launcher.rendezvous.transport.wire import Channel, KeyMismatch
+from distroml.spec import MAX_HOSTS
 
 TICK_S: Final = 0.1
 VOTER_PAUSE_S: Final = 0.25
 """Interval between a voter's calls to the endpoint. It must stay well below ``gathering.QUIET_S``."""
-MAX_CALLERS: Final = 256
+MAX_CONNECTIONS: Final = 2 * MAX_HOSTS
+"""The limit in each direction. Members keep their connections to the voters, and so notice at once when one exits."""
+OTHER_FILES: Final = 768
+"""The descriptors that are left for the launcher's other work."""
 MAX_WARNINGS: Final = 16
 STOP_LIMIT_S: Final = 2.0
-MAX_CONNECTED_HOSTS: Final = 32
-"""The size up to which a run's members keep their connections open, so that they notice at once when a peer exits."""
 IDLE_S: Final = 30.0
 """Time after which a callee closes an unused connection. Only a much earlier close proves that the callee has exited."""
 INTERRUPT_S: Final = 1.5
@@ -61,9 +65,11 @@ class StatusExchange:
         """Called from the thread when the run has ended or has moved to another cluster."""
         self._servers: list[asyncio.Server] = []
         self._contacts: set[str] = set()
-        self._callers = 0
+        self._callers, self._file_limit = 0, open_files.limit()
+        self._has_news = asyncio.Event()
+        """An event that is set, and replaced, whenever the others should hear this launcher's status at once."""
         self._warnings: set[str] = set()
-        contact.listen()
+        contact.listen(MAX_CONNECTIONS)
         self._thread = threading.Thread(
             target=lambda: asyncio.run(self._run()), name="rendezvous", daemon=True
         )
@@ -100,20 +106,27 @@ class StatusExchange:
     def close(self) -> None:
         self._stop.set()
         self._thread.join(STOP_LIMIT_S)
+        open_files.set_limit(self._file_limit)  # the ranks of a later node inherit it
 
     async def _run(self) -> None:
         await self._serve(self._contact)
         tasks = {"": asyncio.create_task(self._attend_endpoint())}
-        known: object = None
+        known_turn: object = None
+        known_news: object = None
         try:
             while not self._stop.is_set():
                 with self.knowledge() as state:
                     state.advance(f"run-{secrets.token_hex(8)}", time.monotonic(), time.time())
-                    peers, status = state.contacts(time.monotonic())[:MAX_CALLERS], state.status
-                    news = status.end, state.error, status.run and status.run.cluster_id
-                if news != known:
-                    known = news
+                    peers = state.contacts(time.monotonic())[:MAX_CONNECTIONS]
+                    news, status = state.news, state.status
+                    turn = status.end, state.error, status.run and status.run.cluster_id
+                if turn != known_turn:
+                    known_turn = turn
                     self.on_news()
+                if news != known_news:
+                    known_news, had_news, self._has_news = news, self._has_news, asyncio.Event()
+                    had_news.set()
+                open_files.raise_limit_to(OTHER_FILES + self._callers + len(peers) + status.crowd)
                 self._contacts = {peer.name for peer in peers}
                 for name in [name for name, task in tasks.items() if task.done()]:
                     tasks.pop(name).result()
@@ -129,14 +142,16 @@ class StatusExchange:
         """Listen at the rendezvous endpoint if this launcher hosts it, and poll it."""
         while not self.has_told_end.is_set():
             with self.knowledge() as state:
-                status, is_due, votes = state.status, state.calls_endpoint, state.votes
+                status, is_due, pace = state.status, state.calls_endpoint, state.pace
             if is_due:
                 await self._call_endpoint(
                     may_listen=not (status.listens or status.end or status.is_leaving)
                 )
             if status.end:
                 self.has_told_end.set()
-            await asyncio.sleep(VOTER_PAUSE_S if votes else self._options.pause_s)
+            rested_s = time.monotonic() + (VOTER_PAUSE_S if status.votes else pace.pause_s)
+            while time.monotonic() < rested_s and not self.status.end:
+                await self._pause(rested_s - time.monotonic(), self._has_news)
 
     async def _call_endpoint(self, *, may_listen: bool) -> None:
         endpoint, cannot_listen = self._options.endpoint, ""
@@ -175,18 +190,19 @@ class StatusExchange:
 
     async def _attend_peer(self, peer: Peer) -> None:
         """Exchange statuses with a peer over one connection, and record it if the peer has exited."""
-        pause_s, answered_s, has_exited = 2 * self._options.pause_s, -math.inf, False
+        answered_s, has_exited, has_news = -math.inf, False, self._has_news
         try:
             async with self._connection(peer.contact) as channel:
                 while True:
+                    has_news = self._has_news
                     reply = await self._exchange(channel)
                     answered_s = time.monotonic()
                     with self.knowledge() as state:
                         state.peer_replied(peer, reply, answered_s)
-                        run = state.status.run
-                    if not run or run.size > MAX_CONNECTED_HOSTS or peer.name not in self._contacts:
+                        is_member, pause_s = state.status.run is not None, state.peer_pause_s
+                    if not is_member or peer.name not in self._contacts:
                         break
-                    await channel.pause(pause_s)
+                    await self._pause(pause_s, has_news, channel)
         except KeyMismatch as error:
             self._refuse(f"The run on {peer.host} {error}: {self._access.advice}.")
         except ConnectionRefusedError:
@@ -194,12 +210,29 @@ class StatusExchange:
         except (EOFError, ConnectionResetError, BrokenPipeError):
             # A removed container refuses no connection, since its address vanishes with it.
             has_exited = time.monotonic() - answered_s < IDLE_S / 2
-        except OSError:
-            pass  # a timeout does not prove that the peer has left
-        if has_exited:
+        except OSError:  # a timeout does not prove that the peer has left
             with self.knowledge() as state:
+                state.peer_was_silent(peer)
+        with self.knowledge() as state:
+            if has_exited:
                 state.peer_replied(peer, None, time.monotonic())
-        await asyncio.sleep(pause_s)
+            pause_s = state.peer_pause_s
+        await self._pause(pause_s, has_news)
+
+    async def _pause(
+        self, seconds: float, has_news: asyncio.Event, channel: Channel | None = None
+    ) -> None:
+        """Wait until the time is up or there is news. Raise ``EOFError`` as soon as the peer on ``channel`` hangs up."""
+        waits = [has_news.wait(), *([channel.await_hang_up()] if channel else ())]
+        tasks = [asyncio.ensure_future(wait) for wait in waits]
+        try:
+            await asyncio.wait(tasks, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            for task in tasks:
+                task.cancel()
+            results = await asyncio.gather(*tasks, return_exceptions=True)
+        if error := next((result for result in results if isinstance(result, Exception)), None):
+            raise error
 
     @contextlib.asynccontextmanager
     async def _connection(self, address: Address) -> AsyncIterator[Channel]:
@@ -210,7 +243,11 @@ class StatusExchange:
                 await channel.authenticate(self._access.key, is_caller=True)
             with self.knowledge() as state:
                 state.reached_at(channel.local_address)
-            yield channel
+            try:
+                yield channel
+            finally:
+                if not self._stop.is_set():
+                    channel.say_goodbye()
 
     async def _exchange(self, channel: Channel) -> Status:
         async with asyncio.timeout(self._options.exchange_timeout_s):
@@ -219,33 +256,43 @@ class StatusExchange:
 
     async def _serve(self, listener: socket.socket) -> None:
         try:
-            listener.listen()
+            listener.listen(MAX_CONNECTIONS)
         except OSError:
             listener.close()
             raise
-        self._servers.append(await asyncio.start_server(self._accept, sock=listener))
+        # A load balancer before the endpoint may hang up too.
+        accept = partial(self._accept, is_direct=listener is self._contact)
+        server = await asyncio.start_server(accept, sock=listener, backlog=MAX_CONNECTIONS)
+        self._servers.append(server)
 
-    async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _accept(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, *, is_direct: bool
+    ) -> None:
         self._callers += 1
+        caller, heard_s = None, -math.inf
         try:
-            if self._callers <= MAX_CALLERS:
+            if self._callers <= min(MAX_CONNECTIONS, open_files.limit() - OTHER_FILES // 4):
                 channel = Channel(reader, writer)
                 async with asyncio.timeout(self._options.exchange_timeout_s):
                     await channel.authenticate(self._access.key, is_caller=False)
                 while True:
                     async with asyncio.timeout(IDLE_S):
-                        await self._answer(channel)
+                        caller, heard_s = await channel.receive(), time.monotonic()
+                        await self._answer(caller, channel)
         except KeyMismatch as error:
-            caller = (writer.get_extra_info("peername") or "?")[0].removeprefix("::ffff:")
-            self._warn(f"turned away {caller}, which {error}")
-        except (OSError, EOFError, asyncio.CancelledError):
+            address = (writer.get_extra_info("peername") or "?")[0].removeprefix("::ffff:")
+            self._warn(f"turned away {address}, which {error}")
+        except EOFError:
+            if caller and is_direct and time.monotonic() - heard_s < IDLE_S / 2:
+                with self.knowledge() as state:
+                    state.caller_hung_up(caller, time.monotonic())
+        except (OSError, asyncio.CancelledError):
             pass  # callers try again; asyncio would print a cancellation as an error
         finally:
             self._callers -= 1
             writer.close()
 
-    async def _answer(self, channel: Channel) -> None:
-        caller = await channel.receive()
+    async def _answer(self, caller: Status, channel: Channel) -> None:
         with self.knowledge() as state:
             state.reached_at(channel.local_address)
             reply = state.answer(caller, time.monotonic())

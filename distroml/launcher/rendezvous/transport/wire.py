@@ -7,10 +7,9 @@ nodes do. So the key is never sent, and a recorded call is worthless in another 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import secrets
 import struct
-from typing import Final
+from typing import Final, NoReturn
 
 import msgspec
 
@@ -79,16 +78,21 @@ class Channel:
         self._writer.write(header + body + self._sent.next(header, body))
         await self._writer.drain()
 
-    async def pause(self, seconds: float) -> None:
-        """Wait between two exchanges, but raise ``EOFError`` as soon as the peer hangs up."""
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
-                await self._reader.read(1)  # the callee speaks only when asked
-                raise EOFError
+    def say_goodbye(self) -> None:
+        """Tell the callee that the connection will close although this launcher lives on."""
+        if not self._writer.is_closing():
+            self._writer.write(_LENGTH.pack(0))
+
+    async def await_hang_up(self) -> NoReturn:
+        """Wait between two exchanges, and raise ``EOFError`` as soon as the peer hangs up."""
+        await self._reader.read(1)  # the callee speaks only when asked
+        raise EOFError
 
     async def receive(self) -> Status:
         header = await self._reader.readexactly(_LENGTH.size)
         (length,) = _LENGTH.unpack(header)
+        if length == 0:
+            raise ConnectionAbortedError("the caller has said goodbye")
         if length > MAX_STATUS_BYTES:
             raise ConnectionError(f"a message has {length} bytes")
         body = await self._reader.readexactly(length)

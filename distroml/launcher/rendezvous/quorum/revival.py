@@ -26,10 +26,12 @@ class Survivors:
     run: Run
     members: Sequence[Status]
     """The members of the run's cluster, including this one."""
-    newcomers: Sequence[Status]
+    newcomers: Sequence[Status] = ()
     """The launchers that wait to join the run."""
     gone: Set[str]
     """The names of the launchers that have certainly left the cluster."""
+    gone_learners: int = 0
+    """How many of the run's hosts without a vote had already left when they were first missed."""
 
     @property
     def unheard(self) -> list[Peer]:
@@ -76,22 +78,26 @@ class Survivors:
 
 
 def heir_among(statuses: Iterable[Status]) -> Peer | None:
-    """Return the member without a quorum whose node knows the newest generation of the job."""
+    """Return the member without a quorum whose node knows the newest generation of the job.
+
+    A voter is preferred, since it has seen the connections of the lost hosts close.
+    """
     candidates = [
-        (-status.generation, status.peer.name, status.peer)
+        (-status.generation, not status.votes, status.peer.name, status.peer)
         for status in statuses
         if status.run and status.generation is not None and not status.has_quorum
     ]
-    return min(candidates)[2] if candidates else None
+    return min(candidates)[-1] if candidates else None
 
 
 def revival_waits_for(
-    survivors: Survivors, options: Options, *, lost_s: float, was_cut_off: bool
+    survivors: Survivors, options: Options, *, lost_s: float, expiry_s: float, was_cut_off: bool
 ) -> str:
     """Return what a revival has to wait for, or an empty string if it is both safe and useful.
 
     Args:
         lost_s: the time since the run last had a quorum.
+        expiry_s: the time in which every living launcher is heard again.
         was_cut_off: whether the others have had time to go on without this member, and thus to finish the job.
     """
     run, members, newcomers = survivors.run, survivors.members, survivors.newcomers
@@ -107,7 +113,7 @@ def revival_waits_for(
         return shortage(count, options)
     lost = survivors.gone_voters + survivors.replaced_voters
     silent_voters = run.voter_count - survivors.present_voters - lost
-    silent_hosts = max(run.size - len(members) - lost, silent_voters)
+    silent_hosts = max(run.size - len(members) - lost - survivors.gone_learners, silent_voters)
     # Without a majority of the voters, the side with the endpoint is the one that goes on.
     has_endpoint = any(status.listens for status in (*members, *newcomers))
     may_train = silent_hosts >= options.fewest and (
@@ -120,14 +126,14 @@ def revival_waits_for(
     if was_cut_off and not any(newcomer.lost_job != run.job_key for newcomer in newcomers):
         return "a lost host to return, or to be started again"
     may_recover = survivors.present_voters + silent_voters >= run.majority
-    if lost_s < (options.node_timeout_s if may_recover else options.expiry_s):
+    if lost_s < (options.node_timeout_s if may_recover else expiry_s):
         return f"an answer from {hosts}"
     return ""
 
 
-def silence(hosts: Sequence[str]) -> str:
+def silence(hosts: Sequence[str], *, may_restart: bool = True) -> str:
     """Describe the wait of a run that cannot do without these silent hosts."""
-    return f"an answer from {named(hosts)}, or for a replacement"
+    return f"an answer from {named(hosts)}" + ", or for a replacement" * may_restart
 
 
 def shortage(hosts: int, options: Options) -> str:
