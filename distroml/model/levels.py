@@ -442,6 +442,8 @@ FIELDS: Final[dict[str, int]] = {
     "GroupProgress.has_started": 19,
     "GroupProgress.pending_bytes": 19,
     "Incident.appended": 19,
+    "Node.labels": 19,
+    "RegisterNode.labels": 19,
     "Result.checked": 19,
     "Standing.device": 19,
     "Standing.gpu": 19,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import os
 
 from distroml.consensus.proposer import Proposer
 from distroml.consensus.raft.driver import RaftNode
@@ -13,6 +14,7 @@ from distroml.consensus.replica import Replica
 from distroml.errors import ConfigError, TooManyRequests, Unavailable
 from distroml.model import NodeStatus
 from distroml.model.commands import RegisterNode, SetNodeStatus
+from distroml.model.nodes.names import LAUNCHER
 from distroml.node.config.checked import NodeConfig
 from distroml.runtime.agent.assignment import ranks_here, saves_here
 
@@ -82,6 +84,7 @@ class Registration:
             http=self._config.http_url,
             slots=self._config.slots,
             workers_since=workers_since,
+            labels=self._config.labels if LAUNCHER in os.environ else {},
         )
         fresh, last_error = False, ""
         while not self.done:

@@ -448,6 +448,13 @@ def test_a_restarted_node_supersedes_its_earlier_self() -> None:
 
 
 class TestManyNodes:
+    @pytest.mark.parametrize(("level", "rack"), [(18, ""), (19, "r1")])
+    def test_a_registration_carries_labels_and_a_location(self, level: int, rack: str) -> None:
+        log = Log(level=level)
+        log(msgspec.structs.replace(node("a"), labels={"rack": "r1"}))
+        registered = log.state.nodes["a"]
+        assert (registered.labels.get("rack", ""), registered.location.rack) == (rack, rack)
+
     @pytest.mark.parametrize(("level", "error"), [(18, "too-many-requests"), (19, "")])
     def test_the_limit_rises_only_with_the_level(self, level: int, error: str) -> None:
         log = Log(level=level)

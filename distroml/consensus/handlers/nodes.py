@@ -17,7 +17,7 @@ from distroml.model.commands.cluster import LocateNode, RemoveNode
 from distroml.model.commands.voters import RemoveVoter
 from distroml.model.levels import Feature
 from distroml.model.nodes.host_failures import HostFailures
-from distroml.model.nodes.locations import NOWHERE
+from distroml.model.nodes.locations import NOWHERE, location_of
 from distroml.model.nodes.pools import owning_pool, terminating_pool, with_host_given_up
 
 
@@ -33,6 +33,7 @@ def _register_node(state: ClusterState, context: Context, command: c.RegisterNod
     # A drain survives a restart: the operator is waiting for the node to be empty.
     drained = known is not None and known.drained
     drained |= terminating_pool(state.pools, command.name) is not None
+    labels = command.labels if state.level >= Feature.LARGE_RUNS else {}
     reason = f"incarnation {command.incarnation} registered"
     node = Node(
         name=command.name,
@@ -48,7 +49,8 @@ def _register_node(state: ClusterState, context: Context, command: c.RegisterNod
         failures=known.failures if known else HostFailures(),
         drain_deadline=known.drain_deadline if known else None,
         gpus=known.gpus if known else None,
-        location=known.location if known else NOWHERE,
+        location=location_of(labels) if labels else known.location if known else NOWHERE,
+        labels=labels,
     )
     event = new_event(context, "node", node=node.name, status=node.status.value, reason=node.reason)
     changed = with_nodes(replace(state, proposers=proposers), {**nodes, node.name: node})

@@ -345,7 +345,7 @@ def node_view(
         drained=node.drained,
         set_aside=set_aside_view(node, caller),
         marks=_marks(node, caller, now),
-        labels=inventory.labels,
+        labels=inventory.labels if report else node.labels,
         gpus=inventory.gpus,
         packages=inventory.packages,
         secrets=_secret_names(inventory, caller),

@@ -21,6 +21,8 @@ class RegisterNode(Command, frozen=True, gc=False, kw_only=True):
     slots: int
     workers_since: int = 0
     """The incarnation whose agent spawned the node's surviving workers, or 0 if there are none."""
+    labels: dict[str, str] = {}
+    """See ``Node.labels``. They also give the node its location, which saves a ``LocateNode``."""
 
 
 class SetNodeStatus(Requested, frozen=True, gc=False, kw_only=True):

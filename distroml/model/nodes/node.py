@@ -50,6 +50,8 @@ class Node(Struct, frozen=True, gc=False, kw_only=True):
     gpus: tuple[Gpu, ...] | None = None
     """The node's GPUs, or None if its agent has not detected them. Workers then claim whichever GPU is free."""
     location: Location = NOWHERE
+    labels: dict[str, str] = {}
+    """The labels of a ``distroml-run``'s node, which all hosts need without its reports. Other nodes have none here."""
 
     def gpu(self, uuid: str) -> Gpu | None:
         return next((gpu for gpu in self.gpus or () if gpu.uuid == uuid), None)

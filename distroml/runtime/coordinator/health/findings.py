@@ -8,7 +8,6 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from distroml.model import FailureKind
-from distroml.model.jobs.evidence.clues import MAX_NAMED_RANKS
 from distroml.model.jobs.evidence.replicas import Comparisons, ScriptFinding, Spare, Why
 from distroml.model.jobs.evidence.series import teams_of
 from distroml.model.reports import comparisons_of
@@ -141,4 +140,4 @@ def _spare(run: RunView, facts: Facts, reports: Mapping[int, Comparisons]) -> Sp
                 )
             )
     ranks = [spare.ranks[0] for spare in spares if spare.node == spares[0].node]
-    return replace(spares[0], ranks=tuple(ranks[:MAX_NAMED_RANKS])) if spares else None
+    return replace(spares[0], ranks=tuple(ranks)) if spares else None

@@ -12,7 +12,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from distroml.model.jobs.evidence.clues import MAX_NAMED_RANKS
 from distroml.model.jobs.evidence.replicas import FIRST_STEPS, Apart, Look, Route, SameBatches, Why
 from distroml.model.jobs.evidence.series import Row, Team, rows_of, step_of
 
@@ -116,8 +115,8 @@ def _found(
     odd = [rank for rank, own in values.items() if own != usual and 2 * count > len(team)]
     return Apart(
         why=why,
-        ranks=tuple(team)[:MAX_NAMED_RANKS],
-        odd=tuple(odd[:MAX_NAMED_RANKS]),
+        ranks=tuple(team),
+        odd=tuple(odd),
         step=step_of(after[0]),
         equal_step=step_of(before) if before else None,
         last_step=step_of(after[-1]),
@@ -156,7 +155,7 @@ def same_batches(team: Team) -> SameBatches | None:
     rows = rows_of({rank: team[rank] for rank in ranks})
     differing = [at for at, row in enumerate(rows) if _differs(row, lambda look: look.batch)]
     return SameBatches(
-        ranks=tuple(ranks[:MAX_NAMED_RANKS]),
+        ranks=tuple(ranks),
         size=len(team),
         step=step_of(rows[differing[-1] + 1 if differing else 0]),
         last_step=step_of(recent[-1]),

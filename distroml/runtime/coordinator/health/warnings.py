@@ -15,7 +15,7 @@ from distroml.common.text.quantities import numbered
 from distroml.common.text.shortening import shortened
 from distroml.model import FailureKind, Job
 from distroml.model.commands.health import RecordAnomaly
-from distroml.model.jobs.evidence.clues import MAX_NAMED_RANKS, Clues
+from distroml.model.jobs.evidence.clues import Clues
 from distroml.model.jobs.evidence.warnings import (
     Course,
     NotFinite,
@@ -134,7 +134,7 @@ def first_not_finite(
     is_first = size == 1 or bool(finite and not silent and not had_begun)
     return NotFiniteClues(
         finding=_shifted(finding, max(report.offset for report in reports.values())),
-        ranks=tuple(ranks[:MAX_NAMED_RANKS]),
+        ranks=tuple(ranks),
         finite_ranks=len(finite),
         silent_ranks=silent,
         is_origin=bool(ranks) and is_first and not is_from_metrics,
@@ -191,7 +191,7 @@ def slow_ranks(paces: Mapping[int, Pace], known: Collection[int] = ()) -> SlowCl
     if not new or median_low(waits_s) < lost_s:
         return None
     slowest = max((slow[rank] for rank in new), key=lambda pace: pace.own_s)
-    return SlowClues(ranks=tuple(new[:MAX_NAMED_RANKS]), pace=slowest, usual=usual)
+    return SlowClues(ranks=tuple(new), pace=slowest, usual=usual)
 
 
 def _named(ranks: Collection[int]) -> str:

@@ -12,6 +12,7 @@ from distroml.consensus import restarts
 from distroml.model import BLAMELESS, FailureKind, Job, Member
 from distroml.model.commands import MarkStepped
 from distroml.model.datasets.task_jobs import is_dataset_job
+from distroml.model.jobs.evidence import rank_lists
 from distroml.model.jobs.evidence.causes import STANDSTILLS, CauseCode
 from distroml.model.jobs.evidence.clues import MAX_NAMED_RANKS, Clues
 from distroml.model.jobs.evidence.ends import EndEvidence
@@ -88,7 +89,7 @@ def explained(turn: Turn, run: RunView, verdict: Blame) -> Blame:
         clues=clues
         and Clues(
             echoes=clues.echoes,
-            alike=tuple(done[1:MAX_NAMED_RANKS]),
+            alike=rank_lists.named(done[1:], MAX_NAMED_RANKS),
             ending=bounded(EndEvidence(raised=script.raised if script else None)),
         ),
         kind=FailureKind.EXIT,

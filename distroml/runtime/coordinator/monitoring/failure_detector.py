@@ -15,6 +15,11 @@ from enum import StrEnum
 
 from msgspec import Struct
 
+OUTAGE_S = 3.0
+"""The gap between two reports that counts as an outage of the network."""
+AFTER_OUTAGE_S = 2.0
+"""How long after an outage a closed connection may still be one that had timed out in it."""
+
 
 class Health(StrEnum):
     """The failure detector's classification of a node; only LOST fails its ranks."""
@@ -47,6 +52,8 @@ class NodeObservation(Struct, frozen=True, gc=False, kw_only=True):
     connected: bool
     down_since_s: float | None = None
     """When the connection was seen closed; None while it is open or if there never was one."""
+    steady_since_s: float = float("-inf")
+    """When the node's reports last resumed after a gap of ``OUTAGE_S``."""
 
 
 class Verdict(Struct, frozen=True, gc=False, kw_only=True):
@@ -92,6 +99,8 @@ def judge(
 def has_hung_up(seen: NodeObservation, settings: DetectorSettings) -> bool:
     """Return whether a node's connection was closed before it could have timed out."""
     if seen.last_heard_s is None or seen.down_since_s is None:
+        return False
+    if seen.down_since_s - seen.steady_since_s < AFTER_OUTAGE_S:
         return False
     return seen.down_since_s - seen.last_heard_s < settings.silence_s / 2
 

@@ -15,6 +15,7 @@ from distroml.model import Node
 from distroml.model.reports import NodeReport
 from distroml.runtime.coordinator.monitoring.facts import NodeFacts, Now
 from distroml.runtime.coordinator.monitoring.failure_detector import (
+    OUTAGE_S,
     DetectorSettings,
     Listening,
     NodeObservation,
@@ -52,6 +53,7 @@ class _Heard(Struct):
     at_s: float
     zero_s: float
     """The local monotonic time at which the node's clock read 0; see ``node_clocks``."""
+    steady_since_s: float
     urgent: tuple[object, ...] | None = None
     """Cached result of ``_urgent_parts``."""
     revision: int = 0
@@ -141,7 +143,12 @@ class Observations:
         same = known is not None and known.report.incarnation == report.incarnation
         zero_s = zero_of(known.zero_s if known and same else None, now_s, report.at)
         self._taken += 1
-        self._heard[report.node] = _Heard(report, now_s, zero_s, revision=self._taken)
+        steady_since_s = float("-inf")
+        if known and same:
+            steady_since_s = now_s if now_s - known.at_s >= OUTAGE_S else known.steady_since_s
+        self._heard[report.node] = _Heard(
+            report, now_s, zero_s, steady_since_s, revision=self._taken
+        )
         return True
 
     def link(self, peer: str, up: bool) -> None:
@@ -236,6 +243,7 @@ class Observations:
             last_heard_s=heard.at_s if heard else None,
             connected=self._connected(name),
             down_since_s=self._down_since_s.get(name),
+            steady_since_s=heard.steady_since_s if heard else float("-inf"),
         )
 
     def _connected(self, node: str) -> bool:

@@ -5,8 +5,11 @@ from __future__ import annotations
 import msgspec
 import pytest
 
+from distroml.model import Node
 from distroml.model.reports import NodeReport, WorkerFact, WorkerPhase
 from distroml.runtime.coordinator.monitoring import observations as module
+from distroml.runtime.coordinator.monitoring.facts import Now
+from distroml.runtime.coordinator.monitoring.failure_detector import DetectorSettings, Listening
 from distroml.runtime.coordinator.monitoring.observations import NOTHING, Observations
 
 
@@ -182,3 +185,32 @@ def test_a_nodes_change_is_news(change: dict[str, object]) -> None:
     before = report("b", 1, 1)
     assert not news(before, msgspec.structs.replace(before, at=9.0, memory_bytes=1))
     assert news(before, msgspec.structs.replace(before, **change))
+
+
+@pytest.mark.parametrize(
+    ("events", "may_be_cut_off"),
+    [
+        ({15.0: "down", 20.0: "report"}, True),
+        ({20.0: "report", 20.01: "down"}, True),
+        ({0.1: "down"}, False),
+        ({0.1: "down", 0.11: "report"}, False),
+        ({20.0: "report", 21.0: "report", 22.5: "report", 22.6: "down"}, False),
+    ],
+)
+def test_a_connection_that_closes_around_an_outage_is_no_sign_of_an_exit(
+    world: World, events: dict[float, str], may_be_cut_off: bool
+) -> None:
+    world.hears("b", 1, 1)
+    for sequence, (after_s, event) in enumerate(events.items(), 2):
+        world.now_s = 100.0 + after_s
+        if event == "down":
+            world.seen.link("b", False)
+        else:
+            world.hears("b", 1, sequence)
+    nodes = {"b": Node(name="b", incarnation=1, http="", slots=1)}
+    listening, settings = (
+        Listening(own_node="a", leader_since_s=0.0),
+        DetectorSettings(silence_s=15.0),
+    )
+    facts = world.seen.facts(nodes, Now(0.0, world.now_s), listening, settings)
+    assert facts["b"].may_be_cut_off == may_be_cut_off
