@@ -23,6 +23,7 @@ from distroml.consensus.transport.frames import Address
 from distroml.model import GONE, Node
 from distroml.model.reports import NodeReport, Reach
 from distroml.runtime.agent.reachability import RETRY, PeerProbeState, ReachTable
+from distroml.spec import MAX_HOSTS
 
 TRY_TIMEOUT_S = 2.0
 POLL_S = 0.6
@@ -144,7 +145,7 @@ class PortProbes:
                 continue
             try:
                 self._servers[host] = await asyncio.start_server(
-                    self._answer, host, 0, limit=MAX_LINE_BYTES
+                    self._answer, host, 0, limit=MAX_LINE_BYTES, backlog=MAX_HOSTS
                 )
             except OSError as error:
                 if host not in self._unusable:

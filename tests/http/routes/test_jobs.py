@@ -12,11 +12,12 @@ from msgspec.structs import replace
 
 from distroml.errors import OutcomeUnknown, Unavailable
 from distroml.http.routes import jobs as job_routes
+from distroml.http.services import JobSummary
 from distroml.http.views import jobs as views
 from distroml.model import Cause, FailureKind, JobStatus, Result
 from distroml.model.commands import FailGeneration, FinishRun
 from distroml.model.reports import Standby
-from tests.builders import commit
+from tests.builders import commit, form, members
 from tests.http.node import (
     WAIT_S,
     Api,
@@ -511,3 +512,28 @@ async def test_a_response_claims_no_log_entry_that_came_while_it_waited_for_metr
     monkeypatch.setattr(node.history, "latest_metrics", after_an_entry(node.history.latest_metrics))
     reply = await api.call(method, f"/api/jobs/job-1{path}")
     assert int(reply.headers["X-DistroML-Index"]) == indexes[0] < node.state().index
+
+
+async def test_a_brief_view_of_a_large_run_has_only_local_ranks_and_fetches_no_reports(
+    api: Api,
+) -> None:
+    job_id = api.node.submit(script="python train.py", resources={"workers": 3})
+    for name in "ab":
+        api.node.register(name)
+    api.node.apply(form(job_id, 1, members("b", "a", "b")))
+    whole = (await api.get(f"/api/jobs/{job_id}")).json
+    assert (await api.get(f"/api/jobs/{job_id}?brief=true")).json == whole, "in a small cluster"
+    api.node.job_summaries = {job_id: JobSummary(generation=1, step=7)}
+    brief = (await api.get(f"/api/jobs/{job_id}?brief=true")).json
+    assert brief == whole | {"step": 7, "workers": whole["workers"][1:2]}
+    assert (await api.get("/api/jobs?brief=true")).json["jobs"] == [brief]
+    api.node.job_summaries = {job_id: JobSummary(generation=0, step=7)}
+    assert (await api.get(f"/api/jobs/{job_id}?brief=true")).json["step"] == 0, "it is outdated"
+    for path in (
+        "cluster/voters",
+        "cluster/nodes?brief=true",
+        f"jobs/{job_id}/incidents",
+        f"jobs/{job_id}/timeline",
+    ):
+        assert (await api.get(f"/api/{path}")).status == 200
+    assert api.node.gatherings == 1, "only for the whole view"

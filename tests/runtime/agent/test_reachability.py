@@ -306,3 +306,24 @@ async def test_one_closed_door_says_nothing_while_others_are_left(
         assert made["a"].reach().apart == ()
         assert entered == [DOOR, "10.0.0.3:1"]
         go_on.set()
+
+
+@pytest.mark.parametrize(("node", "probed"), [("x", ["u", "v", "w"]), ("u", ["v", "w", "y"])])
+def test_with_witnesses_a_learner_probes_only_those_and_a_witness_all(
+    node: str, probed: list[str]
+) -> None:
+    known = ReachTable(node=node, linked=lambda: "uvw", began_s=0.0, witnesses=lambda: "uvw")
+    for name in sorted({*"uvwy"} - {node}):
+        known.take(told(name), 0.0)
+    assert try_all(known, 0.0) == probed
+
+
+@pytest.mark.parametrize(("failed", "apart"), [("", ()), ("u", ("u",)), ("uv", (ALL_NODES,))])
+def test_a_node_that_misses_most_witnesses_is_apart_from_all(
+    failed: str, apart: tuple[str, ...]
+) -> None:
+    known = ReachTable(node="x", linked=lambda: "uvw", began_s=0.0, witnesses=lambda: "uvw")
+    for name in "uvw":
+        known.take(told(name), 0.0)
+        try_all(known, 0.0, "no response" if name in failed else "")
+    assert known.names_apart(HERE, 0.0) == apart

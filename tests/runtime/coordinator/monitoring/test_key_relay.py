@@ -22,7 +22,7 @@ from tests.builders import Log, fail, form, members, node, submit
 class Scene:
     """A leader, a job with a rank on each of ``places``, and the learner ``idle``."""
 
-    def __init__(self, *places, voters=()):
+    def __init__(self, *places, voters=(), script=None):
         self.log, self.now_s, self.leads = Log(), 0.0, True
         self.timers, self.sent = [], []
         self.relay = ReportRelay(
@@ -36,7 +36,7 @@ class Scene:
         names = [*dict.fromkeys(places), "idle"]
         for name in names:
             self.log.ok(node(name, slots=8))
-        self.log.ok(submit("job-1", workers=len(places)))
+        self.log.ok(submit("job-1", workers=len(places), script=script))
         self.log.ok(form("job-1", 1, members(*places)))
         for name in names:
             self.report(name)
@@ -150,3 +150,11 @@ def test_the_keys_of_a_large_job_travel_together_in_a_fraction_of_their_size():
 )
 def test_a_frame_that_no_node_sends_has_no_content(frame):
     assert content_of(frame) is None
+
+
+def test_a_script_s_keys_are_repeated_only_to_learners_that_lack_some():
+    scene, keys = Scene("x", "y", "a", voters="a", script="python train.py"), {"g1/0": b"zero"}
+    assert scene.report("a", keys) == {"x": keys, "y": keys}, "also those of a voter"
+    scene.report("y", known_keys=(("run-job-1", 1, 1),))
+    scene.now_s += REPEAT.first_s
+    assert scene.report("x", {"g1/0": b"zero"}) == {"x": keys}
