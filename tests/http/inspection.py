@@ -5,6 +5,7 @@ from __future__ import annotations
 from distroml.model import Job
 from distroml.model.jobs.evidence.stacks import MAIN_THREAD, Stack, Stacks
 from distroml.runtime.inspection import wire
+from distroml.runtime.inspection.glances import glance_of
 
 
 class Inspection:
@@ -13,6 +14,9 @@ class Inspection:
     async def stacks(self, job: Job, *, force: bool) -> Stacks:
         frames = (f"train.py:1 in {job.name}",)
         return Stacks(stacks=(Stack(ranks=(0,), thread=MAIN_THREAD, frames=frames),))
+
+    async def glance(self, job: Job, *, force: bool) -> wire.Glance:
+        return glance_of(await self.stacks(job, force=force))
 
     async def start_exec(self, node: str, request: wire.StartExec) -> None:
         pass

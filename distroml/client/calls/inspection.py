@@ -17,15 +17,18 @@ if TYPE_CHECKING:
 class InspectionCalls(Calls):
     """The ``AsyncClient`` methods for inspecting a running job. They raise ``Conflict`` if it has no ranks."""
 
-    async def stacks(self, job_id: str, *, force: bool = True) -> types.StacksView:
+    async def stacks(
+        self, job_id: str, *, force: bool = True, brief: bool = False
+    ) -> types.StacksView:
         """Return the Python stack traces of all threads of a running job's ranks.
 
         Identical stacks are grouped. Ranks whose stacks could not be collected are listed with the reason.
 
         Args:
             force: also read a process in which a thread holds the GIL. In rare cases, that crashes it.
+            brief: return only the verdict, the position and the oddest stack, from a capture that callers share.
         """
-        params = {} if force else {"force": "false"}
+        params = ({} if force else {"force": "false"}) | ({"brief": "true"} if brief else {})
         return await self._call("GET", job_path(job_id, "stacks"), params=params)
 
     async def exec(

@@ -47,8 +47,12 @@ def first_of(names: Sequence[str], most: int) -> str:
 
 
 def numbered(noun: str, numbers: Collection[int], most: int = 8) -> str:
-    """Name things by their numbers, with up to ``most`` ranges, as in ``rank 1`` or ``ranks 0-2, 5``."""
+    """Name things by their numbers, with up to ``most`` ranges, as in ``rank 1`` or ``ranks 0-2, 5``.
+
+    Those in further ranges are counted.
+    """
     ordered = enumerate(sorted(set(numbers)))
     runs = [[number for _, number in run] for _, run in groupby(ordered, lambda at: at[1] - at[0])]
-    listed = [f"{run[0]}-{run[-1]}" if len(run) > 1 else str(run[0]) for run in runs]
-    return f"{noun}{'s'[: len(set(numbers)) != 1]} {first_of(listed, most)}"
+    listed = [f"{run[0]}-{run[-1]}" if len(run) > 1 else str(run[0]) for run in runs[:most]]
+    more = f" and {count:,} more" if (count := sum(map(len, runs[most:]))) else ""
+    return f"{noun}{'s'[: len(set(numbers)) != 1]} {', '.join(listed)}{more}"

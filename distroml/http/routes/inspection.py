@@ -42,6 +42,13 @@ class StacksQuery(Read, frozen=True, kw_only=True):
             description="also read a process in which a thread holds the GIL; in rare cases, that crashes it"
         ),
     ] = True
+    brief: Annotated[
+        bool,
+        Meta(
+            description="return only the verdict, the position and the oddest stack; all who ask within two seconds "
+            "share one capture"
+        ),
+    ] = False
 
 
 class StacksView(Struct, frozen=True, kw_only=True):
@@ -67,6 +74,12 @@ class StacksView(Struct, frozen=True, kw_only=True):
     is_computing: Annotated[
         bool, Meta(description="whether a rank that waits for no other was using the CPU")
     ] = False
+    position: Annotated[
+        str,
+        Meta(
+            description="with brief, a digest that stays the same while no rank enters, starts or completes a collective"
+        ),
+    ] = ""
 
 
 class ExecRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -139,7 +152,11 @@ async def get_stacks(call: Call, query: StacksQuery) -> web.StreamResponse:
     if reason := without_ranks(job):
         raise Conflict(reason)
     assert job.training_generation is not None
-    capture = await call.services.inspection.stacks(job, force=query.force)
+    if query.brief:
+        glance = await call.services.inspection.glance(job, force=query.force)
+        capture, position = glance.stacks, glance.position
+    else:
+        capture, position = await call.services.inspection.stacks(job, force=query.force), ""
     nodes = {member.rank: member.node for member in job.training_generation.members}
     setting = Setting(spec=job.spec, nodes=nodes, launcher_host=call.settings.launcher_host)
     holdup = capture.holdup
@@ -155,6 +172,7 @@ async def get_stacks(call: Call, query: StacksQuery) -> web.StreamResponse:
             standings=capture.standings,
             if_stalled=verdict_from(holdup, setting) if holdup else None,
             is_computing=holdup is not None and holdup.is_computing,
+            position=position,
         )
     )
 

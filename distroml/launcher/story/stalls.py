@@ -28,7 +28,7 @@ _ADVICE: Final = "  To restart after such a pause, set --hang-limit."
 _ALIVE: Final = ("STARTING", "RUNNING", "CHECKPOINTING")
 
 Look = Callable[[], "StacksView | None"]
-"""Takes the ranks' stacks, or returns None if the node has no answer."""
+"""Takes the brief form of the ranks' stacks, or returns None if the node has no answer."""
 
 
 class Stalls:
@@ -127,4 +127,4 @@ def _places(taken: StacksView | None) -> object:
     """Return what stays the same while nothing moves on any rank, or None if a rank computes."""
     if taken is None or taken.get("is_computing") or not (verdict := taken.get("if_stalled")):
         return None
-    return verdict.get("evidence"), [standing.get("groups") for standing in taken["standings"]]
+    return verdict.get("evidence"), taken.get("position")

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -21,21 +23,31 @@ from distroml.runtime.coordinator.monitoring.hangs.pauses import Sight
 from distroml.runtime.inspection import wire
 from distroml.runtime.inspection.dumps import fitted, merged, unanswered
 from distroml.runtime.inspection.exchange import Exchange, Links
+from distroml.runtime.inspection.glances import Glances, glance_of
 from distroml.runtime.inspection.holdups.amending import amended, may_be_hang, reconsidered
 from distroml.runtime.inspection.holdups.finding import all_wait, holdup_in, odd_first
 from distroml.runtime.inspection.local_stacks import LocalStacks
+from distroml.runtime.inspection.packing import (
+    packed_stacks,
+    unpacked_stacks,
+    with_packed_groups,
+    with_plain_groups,
+)
 from distroml.runtime.inspection.sessions import START_S, Sessions
 
 STACKS_S = 3.0
 """The timeout for a node to return its stack dumps."""
 HANG_STACKS_S = 1.5
 """The shorter timeout for stack dumps that delay the recovery from a hang."""
+PER_NODE_S = 0.002
+"""What each node adds to these timeouts, since one process reads all answers."""
 MAX_STACKS_BYTES = 4 * 1024 * 1024
 MAX_INCIDENT_BYTES = 16 * 1024
 """The size limit of an incident's stack dumps, which are stored in the replicated state."""
 ENTRY_MARGIN_BYTES = 1024
 TRAVEL_S = 1.5
 """The allowance for network latency that is added to the timeout of an exec request."""
+_T = TypeVar("_T")
 
 
 class Inspection:
@@ -44,7 +56,7 @@ class Inspection:
     It implements ``http.services.Inspection``, and also serves requests from other nodes.
 
     Args:
-        relay: returns the node through which to reach peers that have no direct link.
+        relay: returns the leader, through which peers without a direct link are reached.
         control_path: the agent's control socket.
         run_dir: returns the directory of a run, by its id.
     """
@@ -60,7 +72,9 @@ class Inspection:
         control_path: Path,
         run_dir: Callable[[str], Path],
     ) -> None:
-        self._state = state
+        self._state, self._leader, self._glances = state, relay, Glances()
+        self._thread = ThreadPoolExecutor(1, thread_name_prefix="holdups")
+        """The stacks of thousands of ranks take longer to compare than the leader's heartbeats can wait."""
         self._stacks = LocalStacks(workers, run_dir)
         self._sessions = Sessions(node, workers, control_path)
         self._exchange = Exchange(node, links, relay=relay, serve=self._serve)
@@ -73,35 +87,45 @@ class Inspection:
     async def stop(self) -> None:
         self._exchange.close()
         self._stacks.close()
+        self._glances.close()
+        self._thread.shutdown(wait=False, cancel_futures=True)
         await self._sessions.stop()
 
     # --- stacks ---
 
-    async def stacks(self, job: Job, timeout_s: float = STACKS_S, *, force: bool = True) -> Stacks:
+    async def stacks(self, job: Job, *, force: bool = True) -> Stacks:
         """Collect the stacks of all ranks in a job's running generation.
 
         A rank whose stack is unavailable is listed with the reason.
         """
-        generation = job.training_generation
+        whole = await self._collect(job, STACKS_S, force=force)
+        shown = await self._aside(lambda: fitted(with_plain_groups(whole), MAX_STACKS_BYTES))
+        return replace(shown, holdup=whole.holdup)
+
+    async def glance(self, job: Job, *, force: bool) -> wire.Glance:
+        """Return the gist of ``stacks`` from the leader, which asks the ranks once for all who want it at that time.
+
+        Raises:
+            Conflict: the ranks have just changed.
+            Unavailable: the leader does not respond.
+        """
+        generation, leader = job.training_generation, self._leader()
         assert generation is not None
-        request = wire.TakeStacks(job.job_id, generation.number, job.spec.script is not None, force)
-        ranks: dict[str, list[int]] = {}
-        for member in generation.members:
-            ranks.setdefault(member.node, []).append(member.rank)
-        calls = (
-            self._stacks_at(node, node_ranks, request, timeout_s)
-            for node, node_ranks in ranks.items()
-        )
-        whole = merged(await asyncio.gather(*calls))
-        holdup = holdup_in(whole, [member.rank for member in generation.members])
-        return replace(fitted(odd_first(whole, holdup), MAX_STACKS_BYTES), holdup=holdup)
+        request = wire.TakeGlance(job.job_id, generation.number, force)
+        if leader is None or self._state().level < Feature.LARGE_RUNS:
+            glance = await self._shared_glance(request)
+        else:
+            nodes = len({member.node for member in generation.members})
+            timeout_s = STACKS_S + TRAVEL_S + 2 * PER_NODE_S * nodes
+            glance = await self._exchange.ask(leader, request, wire.Glance, timeout_s)
+        return replace(glance, stacks=unpacked_stacks(glance.stacks))
 
     async def sight(self, job: Job) -> Sight:
         """Return where the ranks of a job stand that may well be healthy, so no dump is forced."""
         assert job.training_generation is not None
-        stacks = await self.stacks(job, force=False)
+        stacks = await self._collect(job, STACKS_S, force=False)
         ranks = [member.rank for member in job.training_generation.members]
-        return Sight(stacks=stacks, all_wait=all_wait(stacks, ranks))
+        return Sight(stacks=stacks, all_wait=await self._aside(lambda: all_wait(stacks, ranks)))
 
     async def with_stacks(self, decision: Decision) -> Decision:
         """Return a decision about a hang with the ranks' stacks, and with the blame and the end that these call for.
@@ -128,7 +152,7 @@ class Inspection:
         if not (is_late or may_be_hang(job, command)) or state.level < Feature.HANG_STACKS:
             return command
         # A decision that was made from stacks keeps them.
-        stacks = cause.stacks or await self.stacks(job, HANG_STACKS_S)
+        stacks = cause.stacks or await self._collect(job, HANG_STACKS_S, force=True)
         if not is_late:
             assert stacks.holdup is not None
             nodes = {member.rank: member.node for member in job.training_generation.members}
@@ -140,9 +164,43 @@ class Inspection:
         assert command.cause is not None
         has_holdup = not is_late and state.level >= Feature.CLUES
         stacks = replace(stacks, standings=(), holdup=stacks.holdup if has_holdup else None)
-        room_bytes = MAX_ENTRY_BYTES - ENTRY_MARGIN_BYTES - len(msgspec.msgpack.encode(command))
-        stacks = fitted(stacks, min(room_bytes, MAX_INCIDENT_BYTES), command.cause.rank)
-        return replace(command, cause=replace(command.cause, stacks=stacks))
+        kept = await self._aside(lambda: _for_incident(stacks, command, state.level))
+        return replace(command, cause=replace(command.cause, stacks=kept))
+
+    async def _collect(self, job: Job, timeout_s: float, *, force: bool) -> Stacks:
+        """Ask each node of a job's running generation, and return all stacks with their holdup and packed groups."""
+        generation = job.training_generation
+        assert generation is not None
+        is_script = job.spec.script is not None
+        request = wire.TakeStacks(
+            job.job_id, generation.number, is_script, force, packs_groups=True
+        )
+        ranks: dict[str, list[int]] = {}
+        for member in generation.members:
+            ranks.setdefault(member.node, []).append(member.rank)
+        timeout_s = round(timeout_s + PER_NODE_S * len(ranks), 1)
+        calls = (
+            self._stacks_at(node, node_ranks, request, timeout_s)
+            for node, node_ranks in ranks.items()
+        )
+        parts = await asyncio.gather(*calls)
+        everyone = [member.rank for member in generation.members]
+        return await self._aside(lambda: _concluded(parts, everyone))
+
+    async def _shared_glance(self, request: wire.TakeGlance) -> wire.Glance:
+        job = self._state().jobs.get(request.job_id)
+        generation = job.training_generation if job else None
+        if job is None or generation is None or generation.number != request.generation:
+            raise Conflict(f"The ranks of job '{request.job_id}' have just changed; try again.")
+
+        async def take() -> wire.Glance:
+            whole = await self._collect(job, STACKS_S, force=request.force)
+            return await self._aside(lambda: glance_of(whole))
+
+        return await self._glances.share(request, take)
+
+    async def _aside(self, work: Callable[[], _T]) -> _T:
+        return await asyncio.get_running_loop().run_in_executor(self._thread, work)
 
     async def _stacks_at(
         self, node: str, ranks: list[int], request: wire.TakeStacks, timeout_s: float
@@ -187,6 +245,8 @@ class Inspection:
         match request:
             case wire.TakeStacks():
                 return wire.Taken(await self._stacks.take(request))
+            case wire.TakeGlance():
+                return await self._shared_glance(request)
             case wire.StartExec():
                 await self._sessions.begin(request)
             case wire.ReadOutput():
@@ -198,3 +258,20 @@ class Inspection:
             case wire.EndExec():
                 self._sessions.end(request.name)
         return wire.Done()
+
+
+def _concluded(parts: Sequence[Stacks], ranks: Sequence[int]) -> Stacks:
+    """Merge the nodes' answers, and add the holdup. An older node has not packed its groups."""
+    whole = with_packed_groups(merged(parts))
+    holdup = holdup_in(whole, ranks)
+    return replace(odd_first(whole, holdup), holdup=holdup)
+
+
+def _for_incident(stacks: Stacks, command: FailGeneration | FinishRun, level: int) -> Stacks:
+    """Trim stacks to the room that a command has for them."""
+    assert command.cause is not None
+    if level >= Feature.LARGE_RUNS:  # a decision may then be much larger than a client's entry
+        stacks, room_bytes = packed_stacks(stacks, MAX_INCIDENT_BYTES // 2), MAX_INCIDENT_BYTES
+    else:
+        room_bytes = MAX_ENTRY_BYTES - ENTRY_MARGIN_BYTES - len(msgspec.msgpack.encode(command))
+    return fitted(stacks, min(room_bytes, MAX_INCIDENT_BYTES), command.cause.rank)

@@ -24,8 +24,8 @@ from distroml.errors import (
 )
 from distroml.runtime.inspection.wire import Envelope, Refusal, Request, Response
 
-MAX_SERVED = 1024
-"""The limit on concurrently served peer requests. Excess requests are dropped."""
+MAX_SERVED = 4096
+"""The limit on concurrently served peer requests, of which each node may have one at the leader. More are dropped."""
 
 _ERRORS = {
     error_type.slug: error_type

@@ -17,6 +17,7 @@ from distroml.runtime.agent.processes.local_worker import LocalWorker
 from distroml.runtime.control.masking import Mask
 from distroml.runtime.inspection.dumps import fitted, merged, parsed, unanswered
 from distroml.runtime.inspection.holdups.standings import Process, standing_of
+from distroml.runtime.inspection.packing import with_packed_groups
 from distroml.runtime.inspection.probing import Dump, dumps_of, last_dump_of, states_of, why_silent
 from distroml.runtime.inspection.wire import TakeStacks
 
@@ -77,7 +78,8 @@ def _take(
             seen = [Process(last)] if last else []
         standing = Stacks(standings=(standing_of(fact, seen),))
         parts += map(mask.within, [*_of_rank(fact, pids, dumps), standing])
-    return fitted(merged(parts), MAX_RESPONSE_BYTES)
+    whole = merged(parts)
+    return fitted(with_packed_groups(whole) if request.packs_groups else whole, MAX_RESPONSE_BYTES)
 
 
 def _processes(fact: WorkerFact, is_script: bool) -> list[int]:

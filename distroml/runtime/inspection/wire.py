@@ -30,6 +30,16 @@ class TakeStacks(Struct, frozen=True, tag=True):
     is_script: bool
     force: bool = True
     """Whether a process is also read without its GIL."""
+    packs_groups: bool = False
+    """Whether the sender understands packed members of process groups."""
+
+
+class TakeGlance(Struct, frozen=True, tag=True):
+    """A request to the leader for the gist of all stacks in one generation, from ``Feature.LARGE_RUNS`` on."""
+
+    job_id: str
+    generation: int
+    force: bool
 
 
 class ExecName(Struct, frozen=True):
@@ -72,6 +82,15 @@ class Taken(Struct, frozen=True, tag=True):
     stacks: Stacks
 
 
+class Glance(Struct, frozen=True, tag=True):
+    """The gist of all ranks' stacks."""
+
+    stacks: Stacks
+    """The holdup and the oddest stack. Their ranks travel packed."""
+    position: str
+    """A digest that stays the same while no rank enters, starts or completes a collective."""
+
+
 class Output(Struct, frozen=True, tag=True):
     stdout: bytes
     stderr: bytes
@@ -94,8 +113,8 @@ class Refusal(Struct, frozen=True, tag=True):
     detail: str
 
 
-Request = TakeStacks | StartExec | ReadOutput | WriteInput | EndExec
-Response = Taken | Output | Written | Done | Refusal
+Request = TakeStacks | TakeGlance | StartExec | ReadOutput | WriteInput | EndExec
+Response = Taken | Glance | Output | Written | Done | Refusal
 
 
 class Envelope(Struct, frozen=True):

@@ -3,7 +3,7 @@
 from distroml.launcher.story.stalls import Stalls
 
 VERDICT = {"kind": "hang", "ranks": [1], "summary": "rank 1 hangs", "evidence": ["Rank 1: here"]}
-STILL = {"stacks": [{}], "standings": [], "if_stalled": VERDICT, "is_computing": False}
+STILL = {"stacks": [{}], "position": "a", "if_stalled": VERDICT, "is_computing": False}
 BUSY = STILL | {"is_computing": True}
 
 
@@ -24,6 +24,12 @@ def test_ranks_that_stand_still_are_described_once_and_without_a_verdict():
     assert said[73].startswith("no step since step 7, 1 min 4 s ago. That may be harmless")
     assert said[73].endswith("Rank 1: here To restart after such a pause, set --hang-limit.")
     assert "hangs" not in said[73]
+
+
+def test_ranks_that_enter_further_collectives_at_the_same_line_do_not_stand_still():
+    stalls = Stalls(86)
+    told(stalls, {0: 0, 9: 7, 70: 7}, STILL)
+    assert told(stalls, {73: 7}, STILL | {"position": "b"}) == {73: "no step since step 7, 1 min 4 s ago"}  # fmt: skip
 
 
 def test_the_end_of_a_pause_that_was_told_is_told_too():

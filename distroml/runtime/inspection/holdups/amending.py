@@ -17,6 +17,7 @@ from distroml.model import Cause, FailureKind, Job, JobStatus
 from distroml.model.commands import FailGeneration, FinishRun
 from distroml.model.jobs.evidence.causes import CauseCode, Moment
 from distroml.model.jobs.evidence.clues import MAX_NAMED_RANKS, Clues
+from distroml.model.jobs.evidence.rank_lists import named, unpacked
 from distroml.model.jobs.evidence.stacks import Activity, Holdup, HoldupKind, ProcessState
 from distroml.runtime.accelerators.health.device_errors import TIMED_OUT
 from distroml.runtime.coordinator.decisions import Failed
@@ -94,7 +95,7 @@ def amended(
         command,
         cause=cause,
         reason=command.reason.replace(failure_text, sentence, 1),
-        collateral=tuple(sorted(nodes.keys() - {*holdup.ranks})),
+        collateral=named(nodes.keys() - {*holdup.ranks}, MAX_NAMED_RANKS),
     )
     if isinstance(command, FailGeneration) and command.attempt is not None:
         given_up = command.attempt.given_up.replace(failure_text, sentence, 1)
@@ -150,8 +151,8 @@ def _as_hang(cause: Cause, holdup: Holdup, code: CauseCode) -> Cause:
     if clues is not None:
         standings = (place.standing for place in holdup.places)
         failed = {r for its in standings if its.state is ProcessState.FAILED for r in its.ranks}
-        echoes = sorted((failed | {*clues.echoes}) - {*holdup.ranks})[:MAX_NAMED_RANKS]
-        clues = Clues(echoes=tuple(echoes))
+        echoes = (failed | {*unpacked(clues.echoes)}) - {*holdup.ranks}
+        clues = Clues(echoes=named(echoes, MAX_NAMED_RANKS))
     return Cause(
         kind=FailureKind.HANG,
         gpus=cause.gpus,

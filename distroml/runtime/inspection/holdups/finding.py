@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from distroml.model.jobs.evidence.rank_lists import count_of, unpacked
 from distroml.model.jobs.evidence.stacks import (
     MAIN_THREAD,
     Activity,
@@ -41,16 +42,20 @@ _OF_EQUAL_SIZES: Final = re.compile(
 _SIZES: Final = re.compile(r"\[([\d, ]*)\]")
 
 _Key = tuple[str, tuple[int, ...]]
-"""A process group's name and members. Disjoint groups may have the same name."""
+"""A process group's name and packed members. Disjoint groups may have the same name."""
 
 
 class _Wait(NamedTuple):
     """What a rank waits for."""
 
-    awaited: frozenset[int] | None = None
-    """The ranks that have yet to come, or None if they may be any."""
+    awaited: frozenset[frozenset[int]] | None = None
+    """The ranks that have yet to come, or None if they may be any.
+
+    It has a set for each wait that lacks any. Ranks share these sets, while their unions could all differ.
+    """
     collective: Collective | None = None
     group: tuple[int, ...] = ()
+    """The packed members."""
 
 
 def holdup_in(taken: Stacks, ranks: Collection[int]) -> Holdup:
@@ -62,8 +67,8 @@ def holdup_in(taken: Stacks, ranks: Collection[int]) -> Holdup:
     return Holdup(
         kind=kind,
         ranks=tuple(sorted(guilty)),
-        places=tuple(places[:MAX_PLACES]),
-        others=sum(len(place.standing.ranks) for place in places[MAX_PLACES:]),
+        places=tuple(map(scene.place_of, places[:MAX_PLACES])),
+        others=sum(map(len, places[MAX_PLACES:])),
         is_computing=any(standing.state is ProcessState.RUNNING for standing in free),
     )
 
@@ -176,11 +181,11 @@ class _Scene:
             }
             is_begun = any(its.has_started is not False for its in by_rank.values())
             is_pending = all(its.completed < its.entered for its in inside.values())
-            if is_pending and is_begun and len(by_rank) == len(first.ranks or self.standings):
+            if is_pending and is_begun and len(by_rank) == self._size_of(first.ranks):
                 stuck.append(inside)
         return stuck
 
-    def places(self, guilty: Collection[int]) -> list[Place]:
+    def places(self, guilty: Collection[int]) -> list[list[int]]:
         """Group the ranks by where they stand: those at fault, those that do not wait, and then the rarest."""
         alike: dict[object, list[int]] = {}
         blamed, sides = set(guilty), set(self._sides)
@@ -196,13 +201,13 @@ class _Scene:
             first = ranks[0]
             return first not in blamed, sides.isdisjoint(ranks), first in self.waits, len(ranks)
 
-        return [self._place(ranks) for ranks in sorted(alike.values(), key=oddness)]
+        return sorted(alike.values(), key=oddness)
 
     def _wait_of(self, standing: Standing) -> _Wait | None:
         has_failed = standing.state is ProcessState.FAILED
         pending = [(g, g.completed + 1) for g in standing.groups if g.completed < g.entered]
         if standing.activity is Activity.MESSAGE and not pending:
-            return _Wait(frozenset(standing.peers) or None)
+            return _Wait(frozenset({frozenset(standing.peers)}) if standing.peers else None)
         if standing.activity is Activity.MEETING:
             return _Wait(collective=Collective(name=standing.call))
         is_recorded = (
@@ -227,15 +232,16 @@ class _Scene:
             # A rank that has failed without a word was waiting too, and probably here.
             self._missing[key, number] = frozenset(
                 rank
-                for rank in group.ranks or self.standings
+                for rank in unpacked(group.ranks) or self.standings
                 if rank not in come and rank in self.standings and not self._is_lost(rank)
             )
         collective = next((entry for entry in group.recent if entry.number == number), None)
-        return _Wait(self._missing[key, number], collective, group.ranks)
+        missing = self._missing[key, number]
+        return _Wait(frozenset({missing} if missing else ()), collective, group.ranks)
 
     def _awaited(self, ending: Collection[int]) -> set[int]:
         """Return the ranks that some rank waits for, or may wait for."""
-        awaited = set[int]().union(*{wait.awaited or frozenset() for wait in self.waits.values()})
+        awaited = _awaited_by(self.waits.values())
         vague = [rank for rank, wait in self.waits.items() if wait.awaited is None]
         if not all(map(self._has_failed, vague)):
             return {*self.standings}
@@ -257,7 +263,7 @@ class _Scene:
                         r: _Wait(frozenset(), its, members) for r, its in entered.items()
                     }
                     most = max(sides.values(), key=len)
-                    is_majority = 2 * len(most) > len(members or self.standings)
+                    is_majority = 2 * len(most) > self._size_of(members)
                     return {*entered} - {*most} if is_majority else ()
         return None
 
@@ -321,7 +327,11 @@ class _Scene:
     def _is_unknown(self, rank: int) -> bool:
         return self.standings[rank].activity is Activity.UNKNOWN and rank not in self.waits
 
-    def _place(self, ranks: Sequence[int]) -> Place:
+    def _size_of(self, members: tuple[int, ...]) -> int:
+        return count_of(members) or len(self.standings)
+
+    def place_of(self, ranks: Sequence[int]) -> Place:
+        """Describe one of the groups that ``places`` returns."""
         standing = replace(self.standings[ranks[0]], ranks=tuple(ranks), groups=(), peers=())
         standing = replace(standing, call=standing.call[:MAX_NAME_CHARS])
         if len(ranks) > 1:
@@ -331,28 +341,35 @@ class _Scene:
         if ranks[0] not in self.waits:
             is_new = not self.standings[ranks[0]].groups
             awaiting = (wait for wait in self.waits.values() if _names(wait, ranks[0], is_new))
-            wait = min(
-                awaiting, key=lambda wait: len(wait.group or self.standings), default=_Wait()
-            )
+            wait = min(awaiting, key=lambda wait: self._size_of(wait.group), default=_Wait())
             return Place(
-                standing=standing, missed=_clipped(wait.collective), group=_few(wait.group)
+                standing=standing,
+                missed=_clipped(wait.collective),
+                group=_few(unpacked(wait.group)),
             )
         waits = {self.waits.get(rank, _Wait()) for rank in ranks}
         first = self.waits[ranks[0]]
         collective = first.collective
         if collective and any(wait.collective != collective for wait in waits):
             collective = Collective(name=collective.name)
+        is_one_group = all(wait.group == first.group for wait in waits)
         return Place(
             standing=standing,
             collective=_clipped(collective),
-            group=_few(first.group) if all(wait.group == first.group for wait in waits) else (),
-            awaited=_few(set[int]().union(*(wait.awaited or () for wait in waits))),
+            group=_few(unpacked(first.group)) if is_one_group else (),
+            awaited=_few(_awaited_by(waits)),
         )
+
+
+def _awaited_by(waits: Iterable[_Wait]) -> set[int]:
+    return set[int]().union(*{some for wait in waits for some in wait.awaited or ()})
 
 
 def _names(wait: _Wait, rank: int, is_new: bool) -> bool:
     """Return whether a wait is known to be for a rank. ``init_process_group`` awaits all that have no group yet."""
-    return is_new and wait.collective is not None if wait.awaited is None else rank in wait.awaited
+    if wait.awaited is None:
+        return is_new and wait.collective is not None
+    return any(rank in some for some in wait.awaited)
 
 
 def _by_number(by_rank: Mapping[int, GroupProgress]) -> Iterator[dict[int, Collective]]:

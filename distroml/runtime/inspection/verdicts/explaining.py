@@ -10,6 +10,7 @@ from distroml.model import Incident, Job
 from distroml.model.jobs.accounting.timelines import nodes_in
 from distroml.model.jobs.evidence.sentences import with_code
 from distroml.model.nodes.names import in_users_words
+from distroml.runtime.inspection.packing import unpacked_cause
 from distroml.runtime.inspection.verdicts import hangs, hosts, warnings
 from distroml.runtime.inspection.verdicts.ends import choosing as ends
 from distroml.runtime.inspection.verdicts.verdict import Setting, Verdict, VerdictKind
@@ -31,7 +32,7 @@ def verdict_on(job: Job, incident: Incident, launcher_host: str = "") -> Verdict
 
 def explain(incident: Incident, setting: Setting) -> Verdict:
     """Return the verdict on an incident. If no evidence says more, it restates the incident's reason."""
-    incident = replace(incident, cause=with_code(incident.cause))
+    incident = replace(incident, cause=with_code(unpacked_cause(incident.cause)))
     verdicts = (explainer(incident, setting) for explainer in _EXPLAINERS)
     verdict = next(filter(None, verdicts), None) or hosts.restated(incident, setting)
     if verdict.kind is not VerdictKind.OTHER and (lack := _NO_SPARE.search(incident.reason)):

@@ -2,14 +2,23 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from msgspec.structs import replace
 
-from distroml.common.text.quantities import numbered
-from distroml.model import FailureKind, Incident
+from distroml.common.text.quantities import first_of, numbered
+from distroml.model import Cause, FailureKind, Incident
 from distroml.model.jobs.evidence.causes import CAUSES, CauseCode
 from distroml.model.jobs.evidence.sentences import HOST_LEAVES
 from distroml.model.nodes.names import in_users_words, with_hosts
-from distroml.runtime.inspection.verdicts.verdict import Setting, Verdict, VerdictKind
+from distroml.runtime.inspection.verdicts.verdict import (
+    MAX_NAMED_HOSTS,
+    Setting,
+    Verdict,
+    VerdictKind,
+)
+
+_OF_SEVERAL: Final = "Look at what these hosts share, such as a switch or a power supply, and at your scheduler's record of them."
 
 
 def explain(incident: Incident, setting: Setting) -> Verdict | None:
@@ -23,9 +32,12 @@ def explain(incident: Incident, setting: Setting) -> Verdict | None:
         return setting.verdict(VerdictKind.PLANNED, [], error)
     if cause.node is None:
         return None
-    host = setting.host(cause.node)
-    ranks = [rank for rank, node in setting.nodes.items() if node == cause.node]
-    who = f"host {host}" + (f", with {numbered('rank', ranks)}," if ranks else "")
+    nodes = _lost_together(cause, setting) if cause.code is CauseCode.HOST_LOST else {cause.node}
+    ranks = [rank for rank, node in setting.nodes.items() if node in nodes]
+    hosts = setting.hosts(ranks) or (setting.host(cause.node),)
+    is_one = len(hosts) == 1
+    who = f"host{'' if is_one else 's'} {first_of(hosts, MAX_NAMED_HOSTS)}"
+    who += f", with {numbered('rank', ranks)}," if ranks else ""
     if cause.code is CauseCode.HOST_LEAVES:
         verdict = setting.verdict(VerdictKind.PLANNED, ranks, f"{who} left: {HOST_LEAVES}")
     elif cause.kind is FailureKind.NODE_LEFT:
@@ -34,15 +46,21 @@ def explain(incident: Incident, setting: Setting) -> Verdict | None:
         verdict = setting.verdict(
             VerdictKind.HOST_LOST,
             ranks,
-            f"{who} was {error}",
+            f"{who} {'was' if is_one else 'were'} {error}",
             ["From here, a host that is down looks the same as one that is cut off."],
-            CAUSES[CauseCode.HOST_LOST].advice,
+            CAUSES[CauseCode.HOST_LOST].advice if is_one else _OF_SEVERAL,
         )
     elif cause.kind is FailureKind.NODE_RESTARTED:
         verdict = setting.verdict(VerdictKind.HOST_LOST, ranks, f"{who} {error}")
     else:
         return None
-    return replace(verdict, hosts=(host,))
+    return replace(verdict, hosts=hosts)
+
+
+def _lost_together(cause: Cause, setting: Setting) -> set[str | None]:
+    """Return a lost node, and those whose ranks have failed in the same way."""
+    alike = cause.clues.alike if cause.clues else ()
+    return {cause.node, *(setting.nodes[rank] for rank in alike if rank in setting.nodes)}
 
 
 def restated(incident: Incident, setting: Setting) -> Verdict:

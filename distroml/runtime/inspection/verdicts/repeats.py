@@ -8,7 +8,12 @@ from typing import Final
 from distroml.common.text.quantities import counted
 from distroml.model.jobs.evidence.repeats import Repeat, Sign, Spoiling, StepBatch
 from distroml.model.nodes.names import in_users_words
-from distroml.runtime.inspection.verdicts.verdict import Setting, Verdict, VerdictKind
+from distroml.runtime.inspection.verdicts.verdict import (
+    MAX_NAMED_HOSTS,
+    Setting,
+    Verdict,
+    VerdictKind,
+)
 
 _SIGNS: Final = {
     Sign.REPLICA: "No other replica had the weights of {who}.",
@@ -89,7 +94,8 @@ def _samples(batch: StepBatch) -> str:
 
 def _after_passing(repeat: Repeat, setting: Setting) -> str:
     hosts = setting.hosts(repeat.first.ranks)
-    advice = f"If it happens on {' or '.join(hosts)} again, replace that host." if hosts else ""
+    is_few = 0 < len(hosts) <= MAX_NAMED_HOSTS
+    advice = f"If it happens on {' or '.join(hosts)} again, replace that host." if is_few else ""
     advice = advice or "If it happens again, test the hosts."
     if repeat.is_exact:
         return advice
