@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from distroml.client import types
 
 MAX_NAMED_NODES = 4
+MAX_RANGES = 16
 
 
 def stacks(job_id: JobReference, /, *, ctx: Ctx) -> int:
@@ -73,4 +74,4 @@ def _ranks(ranks: Sequence[int], nodes: Sequence[str]) -> str:
     """Format ranks as ranges with their nodes, such as ``Ranks 0-2, 5 on a, b``."""
     names = list(dict.fromkeys(nodes[rank] for rank in ranks if rank < len(nodes)))
     where = f"{len(names)} nodes" if len(names) > MAX_NAMED_NODES else ", ".join(names)
-    return numbered("Rank", ranks, most=len(ranks)) + (f" on {where}" if where else "")
+    return numbered("Rank", ranks, MAX_RANGES) + (f" on {where}" if where else "")

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from distroml.cli.report.standby import standby
 from distroml.client.job_document import NOT_FINITE, numbers, shown_status
 from distroml.common.text.printable import printable
+from distroml.common.text.quantities import first_of, numbered
 from distroml.common.text.sizes import size
 from distroml.model import WAITING, JobStatus
 
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
 
 MAX_CHANGES = 8
 """Number of recent state changes to show."""
+MAX_LISTED_WORKERS = 32
 _SAVING = "CHECKPOINTING"
 _TRAINING = "TRAINING"
 LEAST_DECIMAL = 0.001
@@ -129,11 +131,17 @@ class JobProgress:
         return facts
 
     def workers(self) -> list[str]:
-        """Return a description of each rank, such as ``0 on a (TRAINING)``."""
+        """Return a description of each rank, such as ``0 on a (TRAINING)``, or of many by phase, the rarest first."""
+        workers = self.job.get("workers") or ()
+        if len(workers) <= MAX_LISTED_WORKERS:
+            return [printable(f"{each['rank']} on {each['node']} ({each['phase']})") for each in workers]  # fmt: skip
+        by_phase: dict[str, dict[int, str]] = {}
+        for worker in workers:
+            by_phase.setdefault(worker["phase"], {})[worker["rank"]] = worker["node"]
         return [
-            printable(f"{worker['rank']} on {worker['node']} ({worker['phase']})")
-            for worker in self.job.get("workers") or ()
-        ]
+            printable(f"{numbered('rank', nodes)} on {first_of([*dict.fromkeys(nodes.values())], 3)} ({phase})")
+            for phase, nodes in sorted(by_phase.items(), key=lambda group: len(group[1]))
+        ]  # fmt: skip
 
     def line(self) -> str:
         """Format the job's status, progress and worker phases as one line."""

@@ -12,6 +12,7 @@ from distroml.cli.report.summary import (
     cause_code,
     final_failure,
     is_failure,
+    is_partial,
     price,
     summary_lines,
     why_final,
@@ -74,9 +75,12 @@ class Story:
             messages += self._of(incidents or (), job, timeline)
             last = next(filter(is_failure, reversed(incidents or ())), None)
             self._is_recovering = last is not None and last["first_step_at"] is None
-        is_settled = job["status"] not in _UNSETTLED and not (self._is_recovering and job["step"])
-        messages += self.exposure.about(job if is_settled else None, now_s)
-        return messages + (self._rehearsals.about(job) if is_settled else [])
+        messages += self.exposure.about(job if self._is_settled(job) else None, now_s)
+        return messages + self.about_standbys(job)
+
+    def about_standbys(self, job: JobView) -> list[Message]:
+        """Return the new messages about standby processes and spares, if the job lists all ranks."""
+        return self._rehearsals.about(job) if self._is_settled(job) and not is_partial(job) else []
 
     def ending(
         self,
@@ -123,6 +127,9 @@ class Story:
                 failures, costs = _without_trials(incidents[:count], timeline)
                 if failures and failures[-1]["first_step_at"] == incident["first_step_at"]:
                     yield wrapped(_resumption(failures[-1], costs), self._columns)
+
+    def _is_settled(self, job: JobView) -> bool:
+        return job["status"] not in _UNSETTLED and not (self._is_recovering and job["step"])
 
     def _is_new(self, what: str, incident: IncidentView) -> bool:
         is_new = (what, incident["number"]) not in self._told

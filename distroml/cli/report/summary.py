@@ -126,6 +126,19 @@ def is_failure(incident: IncidentView) -> bool:
     return incident.get("ends_generation", True)
 
 
+def hosts_of(job: JobView) -> int:
+    """Return the number of hosts with ranks. A brief job lists only some ranks, and an older node counts no hosts."""
+    generation = job.get("current_generation")
+    listed = len({worker["node"] for worker in job.get("workers", ())})
+    return max(listed, generation.get("nodes", 0) if generation else 0)
+
+
+def is_partial(job: JobView) -> bool:
+    """Return whether a job lists fewer ranks than its generation has, as the brief one of a large run does."""
+    generation = job.get("current_generation")
+    return generation is not None and len(job["workers"]) < generation.get("world_size", 0)
+
+
 def after_step(step: int) -> str:
     """Return `` after step N``, or nothing for a script whose steps have not begun or cannot be seen."""
     return f" after step {step:,}" if step else ""

@@ -7,7 +7,9 @@ import os
 import shlex
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -28,8 +30,10 @@ PATIENCE_S: Final = 5.0
 HOME_PATIENCE_S: Final = 1.5
 HUNG_S: Final = 30.0
 """The time after which a write counts as failed while the run goes on."""
-MAX_IN_BUCKET: Final = 1000
-"""The number of records above which a bucket is pruned. Their sizes would cost a request each."""
+MAX_IN_BUCKET: Final = 20_000
+"""The number of records above which a bucket is pruned. Their sizes would cost a request each, and most are short."""
+MAX_PROBED_PER_RUN: Final = 16
+"""The files of another run that are looked at to see whether it goes on."""
 _NO_RESPONSE: Final = "it does not respond"
 
 
@@ -87,9 +91,15 @@ class Copies:
     """The copies of one launcher's record: one in each named place, or else one in the user's folder.
 
     The user's folder takes over once all named places have failed, and always learns where the last run's record is.
+
+    Args:
+        is_large: whether the run may have many hosts. A launcher then lists no folder, unless it is the one to prune it.
     """
 
-    def __init__(self, name: Name, named: list[Place], environ: Mapping[str, str]) -> None:
+    def __init__(
+        self, name: Name, named: list[Place], environ: Mapping[str, str], *, is_large: bool = False
+    ) -> None:
+        self._is_large, self._is_keeper = is_large, False
         if drill := environ.get(scratch.MARK):  # a rehearsal is not the user's last run
             environ = {"XDG_STATE_HOME": drill}
         self._environ, self._started_at = environ, time.time()
@@ -97,25 +107,28 @@ class Copies:
         self._data, self._needs_home, self._has_said = b"", not named, False
         self._is_last_due = True
         self._lock = threading.Lock()
-        self._named = [_Writer(place, name, PATIENCE_S, self._review) for place in named]
+        self._named = [
+            _Writer(place, name, PATIENCE_S, self._review, lambda: self._is_keeper)
+            for place in named
+        ]
         folder = places.home(environ) / RECORDS
-        home = Place(str(folder), self._write_home, lambda: places.prune(folder, places.IN_HOME, time.time()))  # fmt: skip
-        self._home = _Writer(home, name, HOME_PATIENCE_S, self._review)
+        home = Place(str(folder), self._write_home, partial(self._prune_home, folder, name))
+        self._home = _Writer(home, name, HOME_PATIENCE_S, self._review, lambda: True)
 
-    def put(self, data: bytes) -> None:
-        """Have the record written soon."""
+    def put(self, data: bytes, *, is_whole: bool = True) -> None:
+        """Have the record written soon. The few hosts with a whole one prune the named places, which all hosts share."""
         with self._lock:
-            self._data = data
+            self._data, self._is_keeper = data, is_whole
             for writer in self._named:
                 writer.put(data)
             if self._needs_home or self._is_last_due:
                 self._home.put(data if self._needs_home else b"")
         self._review()
 
-    def close(self, data: bytes) -> None:
+    def close(self, data: bytes, *, is_whole: bool = True) -> None:
         """Write the record for the last time, and wait for the places that respond."""
         self._is_last_due = True
-        self.put(data)
+        self.put(data, is_whole=is_whole)
         for writer in (*self._named, self._home):
             writer.wait()
             self._review()
@@ -150,11 +163,22 @@ class Copies:
             self._is_last_due = False
         if not data:
             return None
+        return name.run if self._is_large or self._has_neighbour(folder, name) else ""
+
+    def _has_neighbour(self, folder: Path, name: Name) -> bool:
+        """Return whether another run has written since this one began, and so may soon be "the last run"."""
+        probed = Counter({name.run: MAX_PROBED_PER_RUN})
         for path, other in places.records_in(folder).items():
+            probed[other.run] += 1
             with contextlib.suppress(FileNotFoundError):
-                if other.run != name.run and path.stat().st_mtime > self._started_at:
-                    return name.run  # "the last run" may soon be another one
-        return ""
+                is_due = probed[other.run] <= MAX_PROBED_PER_RUN
+                if is_due and path.stat().st_mtime > self._started_at:
+                    return True
+        return False
+
+    def _prune_home(self, folder: Path, name: Name) -> None:
+        if not self._is_large or places.claim_pruning(folder, name.run):
+            places.prune(folder, places.IN_HOME, time.time())
 
 
 class _Writer:
@@ -162,11 +186,18 @@ class _Writer:
 
     Args:
         on_failure: is called in that thread.
+        may_prune: returns whether this launcher is one that prunes the place, which it does once.
     """
 
     def __init__(
-        self, place: Place, name: Name, patience_s: float, on_failure: Callable[[], None]
+        self,
+        place: Place,
+        name: Name,
+        patience_s: float,
+        on_failure: Callable[[], None],
+        may_prune: Callable[[], bool],
     ) -> None:
+        self._may_prune = may_prune
         self._place, self._name, self._patience_s = place, name, patience_s
         self._on_failure, self.where = on_failure, place.where
         self.found_by: str | None = None
@@ -210,7 +241,7 @@ class _Writer:
             except Exception as error:  # a bucket's library may raise anything
                 self._error = (getattr(error, "strerror", None) or str(error) or repr(error)).rstrip(".")  # fmt: skip
                 self._on_failure()
-            if not has_pruned:
+            if not has_pruned and self._may_prune():
                 has_pruned = True
                 with contextlib.suppress(Exception):  # the next run prunes too
                     self._place.prune()

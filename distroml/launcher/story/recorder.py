@@ -17,17 +17,19 @@ from urllib.parse import urlsplit
 import msgspec
 
 from distroml.cli.report.page.requests import job_request, story_requests
-from distroml.cli.report.record import format, liveness
+from distroml.cli.report.record import format, liveness, short
 from distroml.cli.report.record.fetching import each_bulk_request
 from distroml.cli.report.record.format import Answer, Ending, Launcher, Record
 from distroml.cli.report.record.joining import all_incidents
 from distroml.cli.report.record.secrets import without_arguments, words_in
+from distroml.cli.report.summary import hosts_of
 from distroml.cli.report.verdicts import Omitted
 from distroml.common.decoders import decode_json
 from distroml.errors import UNDECODABLE
 from distroml.launcher import console
 from distroml.launcher.cluster import Cluster, Ended, Host
 from distroml.launcher.story import copies
+from distroml.model.nodes.names import host_of
 from distroml.runtime.control.masking import Mask
 from distroml.security.secret_values import Secrets, values_in
 from distroml.spec.frameworks.torchrun import Line
@@ -45,6 +47,9 @@ WRITTEN_BYTES_PER_S: Final = 50e6
 """The speed that a write is assumed to have, since it takes place in another thread."""
 EAGER_HOSTS: Final = 3
 """The number of hosts that fetch the big answers often. Each further host does so more rarely, and at its end."""
+SHORT_SLOWDOWN: Final = 12
+"""How much more rarely a short record is written while nothing happens. A thousand hosts may share its folder."""
+VOTERS: Final = "/api/cluster/voters"
 REQUEST_TIMEOUT_S: Final = 10.0
 LAST_FETCH_S: Final = 2.0
 LAST_OUTPUT_S: Final = 0.22
@@ -93,6 +98,8 @@ class Pace:
 class Recorder:
     """Writes the record of this host's launcher in background threads. Nothing in it fails a run.
 
+    In a large run only the voters keep the whole record: they are few, are spread over the racks, and have all reports.
+
     Args:
         url: that of this host's node.
         log_root: this launcher's folder in ``--log-dir``, if there is one.
@@ -123,7 +130,10 @@ class Recorder:
         if line.log_dir and log_root is not None:
             named.append(copies.in_logs(line.log_dir, log_root))
         name = format.new_name(self._launcher.started_at, cluster.key, secrets.token_hex(4))
-        self._copies = copies.Copies(name, named, host.environ)
+        is_large = max(cluster.rank_counts or [0]) > short.FEW_HOSTS * host.ranks
+        self._copies = copies.Copies(name, named, host.environ, is_large=is_large)
+        self._keepers: list[str] | None = [] if is_large else None
+        """The hosts that keep the whole record, or None once this is one of them."""
         self._job: JobView | None = None
         """The job as the launcher has last seen it."""
         self._fetched: tuple[JobView | None, JobView | None] = None, None
@@ -184,14 +194,17 @@ class Recorder:
         try:
             with self._writing:
                 data = self._encoded()
-            self._copies.close(data)
+            self._copies.close(data, is_whole=self._keepers is None)
         except Exception as error:
             self._complain(error)
 
     def _keep_story(self) -> float | None:
         cost_s = None
         if (known := self._job) is not None:
-            began_s, paths = time.monotonic(), story_requests(known["job_id"])
+            began_s, job_path = time.monotonic(), job_request(known["job_id"])
+            self._review_role(known)
+            is_short = self._keepers is not None
+            paths = [path for path in story_requests(known["job_id"]) if not (is_short and path == job_path)]  # fmt: skip
             bodies = {}
             for path in paths:
                 if (body := self._get(path)) is not None:
@@ -200,11 +213,12 @@ class Recorder:
                     break  # the others would wait in vain too
             is_whole = len(bodies) == len(paths)
             if self._ending is not None and self._job and not self._job["finished_at"]:
-                bodies = as_of(self._job, bodies)
-            job_path = job_request(known["job_id"])
+                bodies = as_of(self._job, ({job_path: known} if is_short else {}) | bodies)
+            if is_short:
+                bodies = short.short_story(job_path, bodies)
             if (job := bodies.pop(job_path, None)) is not None:
                 self._fetched = job, known
-            if (listed := bodies.get(path := f"{job_path}/incidents")) is not None:
+            if not is_short and (listed := bodies.get(path := f"{job_path}/incidents")):
                 bodies[path] = all_incidents(listed, self._incidents.get(path, listed))
                 self._incidents = {path: bodies[path]}
             self._story = self._story | {path: self._answer(body) for path, body in bodies.items()}
@@ -212,8 +226,25 @@ class Recorder:
         writing_s = self._write()
         return cost_s and cost_s + writing_s
 
+    def _review_role(self, job: JobView) -> None:
+        """Begin to keep the whole record if this node votes or the run is small. A keeper stays one.
+
+        Once the launcher ends, its role is fixed, since voters that leave together pass their votes on and on.
+        """
+        if self._keepers is None:
+            return
+        is_keeper = 0 < hosts_of(job) <= short.FEW_HOSTS
+        if not is_keeper and self._ending is None and (listed := self._get(VOTERS)):
+            voters = [voter["name"] for voter in listed["voters"]]
+            is_keeper = self._node in voters
+            self._keepers = [host_of(name, self._launcher.host) for name in voters]
+        self._story_rounds.slowdown = 1 if is_keeper else SHORT_SLOWDOWN
+        if is_keeper:
+            self._keepers = None
+            self._bulk_rounds.hurry()
+
     def _keep_bulk(self) -> float | None:
-        if self._job is None:
+        if self._job is None or self._keepers is not None:
             return None
         if self._is_closing and not self._job["finished_at"]:
             time.sleep(LAST_OUTPUT_S)
@@ -249,16 +280,16 @@ class Recorder:
             if self._is_closing:
                 return 0.0
             began_s, data = time.thread_time(), self._encoded()
-            self._copies.put(data)
+            self._copies.put(data, is_whole=self._keepers is None)
         return time.thread_time() - began_s + len(data) / WRITTEN_BYTES_PER_S
 
     def _encoded(self) -> bytes:
-        now, (fetched, before), job = time.time(), self._fetched, self._job
+        now, job, keepers = time.time(), newest_of(self._job, *self._fetched), self._keepers
         responses: dict[str, Answer] = {}
-        if job is before:  # the launcher has seen nothing newer
-            job = fetched
         if job is not None:
-            responses = {job_request(job["job_id"]): self._answer(without_arguments(job))}
+            body = without_arguments(job)
+            body = body if keepers is None else short.short_job(body)
+            responses = {job_request(job["job_id"]): self._answer(body)}
         ending = self._ending
         said, reason, script = self._secrets.within(
             [self._said(), ending.reason if ending else "", self._launcher.script]
@@ -266,7 +297,7 @@ class Recorder:
         launcher = msgspec.structs.replace(
             self._launcher,
             heard_at=now,
-            due_at=now + 2 * self._story_rounds.pace.period_s + OVERDUE_S,
+            due_at=now + 2 * self._story_rounds.longest_pause_s + OVERDUE_S,
             script=script,
             ending=msgspec.structs.replace(ending, reason=reason[:MAX_REASON_CHARACTERS]) if ending else None,
             said=[(message["at"], message["lines"]) for message in said],
@@ -276,13 +307,15 @@ class Recorder:
             recorded_at=format.timestamp(now),
             launchers=[launcher],
             state=None if self._state is None else self._state.use(),
+            keepers=keepers,
             responses=responses | self._story | self._bulk,
         )
         return msgspec.json.encode(record)
 
     def _said(self) -> list[dict[str, Any]]:
         """Return the newest messages on the terminal, without the dashboard's address, which may open it."""
-        messages, room = [], MAX_SAID_CHARACTERS
+        messages = []
+        room = MAX_SAID_CHARACTERS if self._keepers is None else short.MAX_SAID_CHARACTERS
         for at, shown in reversed(console.said()):
             lines = [line for text in shown for line in (text.lines if isinstance(text, Omitted) else [text])]  # fmt: skip
             if (room := room - sum(map(len, lines))) < 0:
@@ -312,6 +345,10 @@ class _Rounds(threading.Thread):
         self.slowdown = 1
         self._has_news, self._is_ending = threading.Event(), threading.Event()
 
+    @property
+    def longest_pause_s(self) -> float:
+        return self.slowdown * self.pace.period_s
+
     def hurry(self) -> None:
         self._has_news.set()
 
@@ -331,9 +368,24 @@ class _Rounds(threading.Thread):
             if is_last:
                 return
             if not self._is_ending.wait(self.pace.gap_s):
-                pause_s = self.pace.next_pause_s() if self.slowdown == 1 else self.slowdown * self.pace.period_s  # fmt: skip
+                pause_s = self.pace.next_pause_s() if self.slowdown == 1 else self.longest_pause_s
                 if self._has_news.wait(pause_s):
                     self.pace.note_news()
+
+
+def newest_of(
+    polled: JobView | None, fetched: JobView | None, before: JobView | None
+) -> JobView | None:
+    """Return the job for the record. In a large run a poll has only this host's ranks, so the fetched ones stay. Pure.
+
+    Args:
+        before: what had been polled when ``fetched`` was requested.
+    """
+    if polled is before or polled is None:  # the launcher has seen nothing newer
+        return fetched
+    if fetched is None or _milestone(polled)[:2] != _milestone(fetched)[:2]:
+        return polled
+    return {**polled, "workers": max(polled["workers"], fetched["workers"], key=len)}
 
 
 def as_of(job: JobView, bodies: dict[str, Any]) -> dict[str, Any]:

@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
 from distroml.cli.report.story import Story, pointer_to
+from distroml.cli.report.summary import hosts_of, is_partial
 from distroml.cli.report.verdicts import wrapped
 from distroml.errors import Conflict, NotFound, TooManyRequests, Unauthorized, Unavailable
 from distroml.launcher.console import COLUMNS, host_name, say, tell
@@ -20,6 +21,10 @@ if TYPE_CHECKING:
 
 _NO_ANSWER: Final = (Unavailable, TooManyRequests, NotFound, Unauthorized)
 """The errors of a node that does not respond, or has yet to receive the state of a revived cluster."""
+ALL_RANKS_EVERY_S: Final = 15.0
+"""How often the host of rank 0 fetches all ranks of a large run, of which a poll has only this host's."""
+HOSTS_PER_ATTEMPT: Final = 512
+"""The leader's look at this many hosts may outlast one request. The next request waits for the same look."""
 
 
 class Teller:
@@ -36,13 +41,14 @@ class Teller:
         self._story, self._notices = Story(script, COLUMNS, host), Notices(host)
         self._script, self._stalls = script, Stalls(COLUMNS)
         self._job: JobView | None = None
+        self._all_ranks_due_s = 0.0
         self.incidents: Sequence[IncidentView] = ()
         """The job's incidents, as of the last poll."""
 
     def poll(self, client: Client, job_id: str) -> JobView | None:
         """Fetch and return the job, and print what is new about it. Return None if the node has no answer."""
         try:
-            job = client.job(job_id)
+            job = client.job(job_id, brief=True)
             is_due = self._story.needs_incidents(job)
             incidents = client.incidents(job_id)["incidents"] if is_due else None
             timeline = client.timeline(job_id) if self._story.needs_timeline(incidents) else None
@@ -51,6 +57,7 @@ class Teller:
         self._job, self.incidents = job, self.incidents if incidents is None else incidents
         for message in self._story.about(job, incidents, time.monotonic(), timeline):
             self._tell(client, message)
+        self._tell_of_all_ranks(client, job)
         for text in self._notices.about_wait(job, time.monotonic()):
             self._tell(client, wrapped(text, COLUMNS))
         # The run may be healthy, so nothing is risked for a look at it.
@@ -98,7 +105,20 @@ class Teller:
         if lines:
             tell(lines, is_repetition=self._has_other_narrator(client))
 
+    def _tell_of_all_ranks(self, client: Client, job: JobView) -> None:
+        """Tell of a large run's standby processes and spares on one host, since that takes the reports of all."""
+        is_teller = is_partial(job) and any(worker["rank"] == 0 for worker in job["workers"])
+        if is_teller and time.monotonic() >= self._all_ranks_due_s:
+            self._all_ranks_due_s = time.monotonic() + ALL_RANKS_EVERY_S
+            with contextlib.suppress(*_NO_ANSWER):
+                for message in self._story.about_standbys(client.job(job["job_id"])):
+                    tell(message)
+
     def _stacks(self, client: Client, *, force: bool) -> StacksView | None:
+        if (job := self._job) is None:
+            return None
         with contextlib.suppress(Conflict, *_NO_ANSWER):
-            return client.stacks(self._job["job_id"], force=force) if self._job else None
+            for _ in range(1 + hosts_of(job) // HOSTS_PER_ATTEMPT):
+                with contextlib.suppress(Unavailable):
+                    return client.stacks(job["job_id"], force=force, brief=True)
         return None

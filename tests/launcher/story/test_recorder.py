@@ -106,6 +106,20 @@ def test_the_users_folder_takes_over_from_a_full_disk(home, monkeypatch, capfd):
     assert kept.hint() == "distroml report"
 
 
+def test_one_launcher_of_a_large_run_lists_a_shared_home_and_no_short_record_prunes(home, monkeypatch):  # fmt: skip
+    monkeypatch.setattr(copies, "HOME_PATIENCE_S", 60)
+    listed, pruned, list_folder = [], [], os.listdir
+    monkeypatch.setattr(os, "listdir", lambda folder: listed.append(folder) or list_folder(folder))
+    calls = []
+    for number in range(4):
+        name, place = NAME._replace(launcher=f"{number:08}"), Place("/state", lambda *_: "", lambda: pruned.append(1))  # fmt: skip
+        Copies(name, [place], home, is_large=True).close(b"last", is_whole=number == 2)
+        (kept := Copies(name, [], home, is_large=True)).close(b"last", is_whole=False)
+        calls.append((len(listed), len(pruned)))
+    assert calls == [(2, 0), (2, 0), (2, 1), (2, 1)]
+    assert kept.hint() == f"distroml report {NAME.run}"
+
+
 def test_a_drills_runs_stay_out_of_the_users_folder(tmp_path, home, monkeypatch):
     monkeypatch.setattr(copies, "HOME_PATIENCE_S", 60)
     Copies(NAME, [], home | {scratch.MARK: str(tmp_path)}).close(b"last")

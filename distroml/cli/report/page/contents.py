@@ -15,12 +15,11 @@ import msgspec
 
 from distroml.cli.report.page.requests import job_request
 from distroml.cli.report.record.format import Launcher, Record
+from distroml.cli.report.record.messages import messages_of
 from distroml.spec import JobSpec
 
 MAX_RUNS_IN_FULL: Final = 8
 """The number of newest runs whose curves and output are included, so that the file can still be sent."""
-SAME_MESSAGE_S: Final = 10.0
-"""The time within which equal messages of several hosts count as one."""
 
 Json = dict[str, Any]
 
@@ -143,15 +142,11 @@ def _log(bodies: Mapping[str, Json]) -> Json:
 
 def _messages(launchers: Sequence[Launcher]) -> list[Json]:
     """Return the messages of all launchers by time. Several hosts tell the same story, which is shown once."""
-    said = [(at, launcher.host, lines) for launcher in launchers for at, lines in launcher.said]
-    messages: list[Json] = []
-    newest: dict[tuple[str, ...], tuple[float, list[str]]] = {}
-    for at, host, lines in sorted(said, key=lambda message: message[0]):
-        since, hosts = newest.get(tuple(lines), (at, [host]))
-        if host in hosts or at - since > SAME_MESSAGE_S:
-            hosts = []
-            newest[tuple(lines)] = at, hosts
-            when = datetime.fromtimestamp(at, UTC).isoformat(timespec="milliseconds")
-            messages.append({"at": when, "hosts": hosts, "lines": lines})
-        hosts.append(host)
-    return messages
+    return [
+        {
+            "at": datetime.fromtimestamp(at, UTC).isoformat(timespec="milliseconds"),
+            "hosts": [launcher.host for launcher in speakers],
+            "lines": lines,
+        }
+        for at, lines, speakers in messages_of(launchers)
+    ]

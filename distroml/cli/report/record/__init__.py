@@ -4,4 +4,6 @@ A record holds the API's own answers about one job, so the report and the page n
 writes its own file. A reader joins the files of a run by a tag in their names, and trusts the host that followed the
 job furthest. A record without an ending belongs to a live launcher if its process exists or, on another host, until the
 time by which it promised to write again.
+
+The answers grow with the ranks. So in a large run only the voters keep them whole, and the other hosts write a short record.
 """

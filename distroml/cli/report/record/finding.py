@@ -7,6 +7,7 @@ import importlib
 import os
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -16,6 +17,7 @@ from distroml.cli.report.record.format import Name, Record, decode, name_in
 from distroml.cli.report.record.joining import continues, joined, without_bulk
 from distroml.cli.report.record.places import RECORDS
 from distroml.common.decoders import decode_json
+from distroml.common.text.quantities import counted
 from distroml.errors import UNDECODABLE, DistroMLError, InvalidRequest, NotFound, StoreError
 
 STORES: Final = "distroml.runtime.storage.stores.opening"
@@ -25,6 +27,9 @@ MAX_RUNS: Final = places.IN_STATE.runs
 MAX_DETAILED: Final = 10
 """The number of a story's newest runs that keep their curves and output."""
 MAX_HOSTS_OF_OLD_RUNS: Final = 4
+MAX_ERRORS: Final = 3
+READERS: Final = 16
+"""The files that are read at once, since each takes a request in a bucket."""
 HOW_TO_GET: Final = "Each run of distroml-run leaves one; for a job of a cluster, use 'distroml report ID'."  # fmt: skip
 _LOG_ROOT: Final = re.compile(r".*_[a-z0-9_]{8}")
 """The name of one launcher's folder in a ``--log-dir``."""
@@ -123,16 +128,21 @@ def _run(files: Sequence[File], note: Note) -> Record:
     errors: list[DistroMLError] = []
 
     def each() -> Iterable[Record]:
-        for file in files:
-            try:
-                yield decode(file.read(), file.where)
-            except DistroMLError as error:
-                errors.append(error)
+        with ThreadPoolExecutor(READERS) as readers:
+            for first in range(0, len(files), READERS):
+                some = files[first : first + READERS]
+                for file, read in [(file, readers.submit(file.read)) for file in some]:
+                    try:
+                        yield decode(read.result(), file.where)
+                    except DistroMLError as error:
+                        errors.append(error)
 
     if (record := joined(each())) is None:
         raise errors[0]
-    for error in errors:
+    for error in errors[:MAX_ERRORS]:
         note(error.detail)
+    if more := errors[MAX_ERRORS:]:
+        note(f"The records of {counted(len(more), 'more host')} cannot be read either.")
     return record
 
 

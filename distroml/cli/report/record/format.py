@@ -83,6 +83,8 @@ class Record(Struct, frozen=True, kw_only=True):
     launchers: list[Launcher] = []
     """One in a file, one for each host in a report, and none for a job of a cluster."""
     state: StateUse | None = None
+    keepers: list[str] | None = None
+    """Set only in a short record: the hosts that write the whole one, as far as they are known."""
     remark: str = ""
     """Set only for a report: sentences on how the run ended or that it goes on, where the job does not tell."""
     responses: dict[str, Answer] = {}

@@ -24,6 +24,8 @@ LAST: Final = "last-run.json"
 DRAFT_AGE_S: Final = 3600.0
 """The age at which a draft is taken for that of a killed launcher."""
 _DRAFT: Final = re.compile(r"\.(.+)\.[0-9a-f]{8}")
+_PRUNED: Final = "pruned"
+"""The file ``.pruned.RUN`` says that a launcher of that run prunes the folder. It is deleted like a draft."""
 
 
 class Bounds(NamedTuple):
@@ -91,6 +93,15 @@ def surplus(sizes: Iterable[tuple[str, int]], bounds: Bounds) -> set[str]:
     return set()
 
 
+def claim_pruning(folder: Path, run: str) -> bool:
+    """Return whether this launcher is the first of its run to ask. Nothing else tells which hosts share a folder."""
+    try:
+        (folder / f".{_PRUNED}.{run}").touch(0o600, exist_ok=False)
+    except FileExistsError:
+        return False
+    return True
+
+
 def prune(folder: Path, bounds: Bounds, now: float) -> None:
     """Delete the records of the runs that were heard of longest ago, unless they still run, and abandoned drafts."""
     files = []
@@ -106,7 +117,9 @@ def prune(folder: Path, bounds: Bounds, now: float) -> None:
             for path in heads:
                 path.unlink(missing_ok=True)
     for entry in os.listdir(folder):
-        if (draft := _DRAFT.fullmatch(entry)) and (name_in(draft[1]) or draft[1] == LAST):
+        if (draft := _DRAFT.fullmatch(entry)) and (
+            name_in(draft[1]) or draft[1] in (LAST, _PRUNED)
+        ):
             with contextlib.suppress(FileNotFoundError):
                 if now - (folder / entry).stat().st_mtime > DRAFT_AGE_S:
                     (folder / entry).unlink()

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
 from distroml.cli.report.record.format import Launcher, Record
+from distroml.cli.report.record.messages import Message, messages_of
+from distroml.cli.report.record.short import FEW_HOSTS
 from distroml.cli.report.summary import (
     after_step,
     checked_text,
     final_failure,
+    hosts_of,
     is_failure,
     repeated,
     summary_lines,
@@ -27,6 +31,8 @@ if TYPE_CHECKING:
 
 MAX_HOSTS: Final = 4
 MAX_MESSAGES: Final = 20
+MAX_ODD_HOSTS: Final = 2
+"""The most hosts whose message comes first in a large run. The voters, which keep older messages, are more."""
 
 
 class Fate(NamedTuple):
@@ -53,8 +59,10 @@ def fate_of(record: Record, is_running: Callable[[Launcher], bool]) -> Fate:
     """Judge a run by its job and its launchers. The launcher that was heard last speaks for the others."""
     job, launchers = record.job, sorted(record.launchers, key=lambda each: each.heard_at)
     running = [launcher for launcher in launchers if is_running(launcher)]
-    silent = [each for each in launchers if each.ending is None and each not in running]
+    silent = [each for each in launchers if each.ending is None and not is_running(each)]
     remarks = [_about_silence(silent)] if silent else []
+    if record.keepers is not None:
+        remarks.append(_about_shortness(record.keepers))
     if job is not None and job["finished_at"]:
         return Fate("finished", "", " ".join(remarks))
     if not launchers:
@@ -63,10 +71,9 @@ def fate_of(record: Record, is_running: Callable[[Launcher], bool]) -> Fate:
     if running:
         still = f"The run was still going at {_zoned(last.heard_at)}, when it last wrote its record."  # fmt: skip
         return Fate("running", "is still running", " ".join([still, *remarks]))
-    hosts = {worker["node"] for worker in job.get("workers", ())} if job else set()
-    if len(hosts) > len(launchers):
+    if (hosts := hosts_of(job) if job else 0) > len(launchers):
         remarks.append(
-            f"This report has the records of {len(launchers)} of {len(hosts)} hosts; the others may have gone on."
+            f"This report has the records of {len(launchers):,} of {hosts:,} hosts; the others may have gone on."
         )
     if last.ending is None:
         remarks.append("The run may have got further than this report shows.")
@@ -188,17 +195,19 @@ def _verdict(incident: IncidentView) -> list[str]:
 def _messages(record: Record) -> list[str]:
     """Return what the launchers have said apart from the verdicts and the summary, with each message only once."""
     told = [_squeezed(verdict_of(incident)["summary"]) for incident in record.incidents]
-    messages: dict[str, tuple[float, list[str], list[Launcher]]] = {}
-    for launcher in record.launchers:
-        closing_at = launcher.ending.at if launcher.ending else float("inf")
-        for at, lines in launcher.said:
-            text = _squeezed("".join(lines))
-            is_summary = at >= closing_at and text.startswith(_squeezed(launcher.script))
-            if not (is_summary or any(summary in text for summary in told)):
-                messages.setdefault(text, (at, lines, []))[2].append(launcher)
-    if not messages:
+
+    def is_wanted(launcher: Launcher, at: float, lines: list[str]) -> bool:
+        text, closing_at = _squeezed("".join(lines)), launcher.ending.at if launcher.ending else math.inf  # fmt: skip
+        is_summary = at >= closing_at and text.startswith(_squeezed(launcher.script))
+        return not (is_summary or any(summary in text for summary in told))
+
+    if not (messages := _once(messages_of(record.launchers, is_wanted))):
         return []
-    shown = sorted(messages.values(), key=lambda message: message[0])[-MAX_MESSAGES:]
+    shown = messages[-MAX_MESSAGES:]
+    if len(record.launchers) > FEW_HOSTS:  # what only a few hosts have said would get lost
+        odd = [each for each in messages if len(each.speakers) <= MAX_ODD_HOSTS][-MAX_MESSAGES // 2 :]  # fmt: skip
+        usual = [each for each in messages if len(each.speakers) > MAX_ODD_HOSTS]
+        shown = odd + usual[len(odd) - MAX_MESSAGES :]
     hidden = len(messages) - len(shown)
     result = ["What else distroml-run said" + (f", after {hidden:,} more:" if hidden else ":")]
     for at, lines, speakers in shown:
@@ -213,10 +222,27 @@ def _messages(record: Record) -> list[str]:
     return result
 
 
+def _once(messages: Sequence[Message]) -> list[Message]:
+    """Return messages without repetitions, each with all who have ever said it."""
+    first: dict[str, tuple[Message, dict[int, Launcher]]] = {}
+    for message in messages:
+        speakers = first.setdefault(_squeezed("".join(message.lines)), (message, {}))[1]
+        speakers |= {id(launcher): launcher for launcher in message.speakers}
+    return [message._replace(speakers=[*each.values()]) for message, each in first.values()]
+
+
 def _about_silence(silent: Sequence[Launcher]) -> str:
     return (
         f"On {_hosts(silent)}, the launcher ended without a word, and was last heard at {_zoned(silent[-1].heard_at)}: "
         "it was killed, its host failed, or it could no longer write its record."
+    )
+
+
+def _about_shortness(keepers: Sequence[str]) -> str:
+    where = f": {first_of([*map(printable, keepers)], MAX_HOSTS + 1)}" if keepers else ""
+    return (
+        "This is the short record that most hosts of a large run keep. "
+        f"For all evidence, the charts and the log, run the report on one of the voters{where}."
     )
 
 

@@ -41,6 +41,8 @@ def test_pruning_spares_live_runs_and_other_files(tmp_path):
         draft := tmp_path / f".{impostor.name}.0123abcd",
     ]
     draft.touch()
+    assert [places.claim_pruning(tmp_path, "0123abcd") for _ in range(2)] == [True, False]
+    going += tmp_path.glob(".pruned.*")
     for path in (*staying, *going):
         os.utime(path, (START, START))
     os.utime(newest := store(tmp_path, record(), "newest"), (now, now))
