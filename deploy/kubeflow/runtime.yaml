@@ -19,21 +19,16 @@ spec:
               labels:
                 trainer.kubeflow.org/trainjob-ancestor-step: trainer
             spec:
+              completionMode: Indexed
               # A lost pod is replaced by itself, while the others keep their memory and wait for it.
-              backoffLimit: 6
-              podFailurePolicy:
+              backoffLimitPerIndex: 6
+              maxFailedIndexes: 0
+              # A pod on an unreachable host never finishes terminating. A podFailurePolicy would wait for that.
+              podReplacementPolicy: TerminatingOrFailed
+              # A launcher succeeds only if the whole run has. A replacement that comes too late would wait, and fail.
+              successPolicy:
                 rules:
-                  # Evictions and preemptions use up no retry.
-                  - action: Ignore
-                    onPodConditions:
-                      - type: DisruptionTarget
-                        status: "True"
-                  # A wrong command line would fail again.
-                  - action: FailJob
-                    onExitCodes:
-                      containerName: node
-                      operator: In
-                      values: [2]
+                  - succeededCount: 1
               template:
                 spec:
                   restartPolicy: Never

@@ -1,4 +1,4 @@
-"""``deploy/kubeflow`` and the manual's ``TrainJob``. Kubeflow's controller itself does not run."""
+"""``deploy/kubeflow`` and the manual's ``TrainJob``. Kubernetes' controller of jobs runs, but not Kubeflow's."""
 
 import json
 import os
@@ -12,10 +12,12 @@ import pytest
 import yaml
 
 from distroml.launcher.rendezvous.network import bound
+from tests.deployments.kubernetes.support import started, until
 from tests.deployments.tools import ROOT, TOOLS, program
 from tests.launcher.launches import TIMEOUT_S
 
 RUNTIME = yaml.safe_load((ROOT / "deploy/kubeflow/runtime.yaml").read_text())
+(REPLICATED,) = RUNTIME["spec"]["template"]["spec"]["replicatedJobs"]
 PAGE = (ROOT / "docs/run/schedulers.md").read_text()
 JOB = yaml.safe_load(re.search(r"```yaml\n(apiVersion.*?)```", PAGE, re.DOTALL)[1])
 ROUND_TRIP = """
@@ -47,10 +49,77 @@ def test_the_runtime_and_the_job_fit_kubeflows_schema():
     assert as_kubeflow_reads(misspelled) != misspelled
 
 
+class Job:
+    """The Job that Kubeflow makes of the runtime. No kubelet runs, so each host seems unreachable."""
+
+    PODS = "/api/v1/namespaces/default/pods"
+
+    def __init__(self, api, name, hosts, **changes):
+        self._api, self._name = api, name
+        self._jobs = "/apis/batch/v1/namespaces/default/jobs"
+        spec = REPLICATED["template"]["spec"] | {"parallelism": hosts, "completions": hosts}
+        document = {"metadata": {"name": name}, "spec": spec | changes}
+        api("POST", f"{self._jobs}?fieldValidation=Strict", document)
+
+    def pods(self):
+        """Return the names of the pods that have neither ended nor been deleted, by index."""
+        return {
+            int(pod["metadata"]["labels"]["batch.kubernetes.io/job-completion-index"]): pod["metadata"]["name"]
+            for pod in self._api("GET", f"{self.PODS}?labelSelector=job-name={self._name}")["items"]
+            if pod["status"]["phase"] == "Pending" and "deletionTimestamp" not in pod["metadata"]
+        }  # fmt: skip
+
+    def await_pods(self, count):
+        return until(lambda: len(pods := self.pods()) == count and pods, f"{count} pods")
+
+    def end(self, pod, phase):
+        self._api("PATCH", f"{self.PODS}/{pod}/status", {"status": {"phase": phase}})
+
+    def evict(self, pod):
+        binding = {"metadata": {"name": pod}, "target": {"kind": "Node", "name": "unreachable"}}
+        self._api("POST", f"{self.PODS}/{pod}/binding", binding)
+        self._api("DELETE", f"{self.PODS}/{pod}")
+
+    def conditions(self):
+        status = self._api("GET", f"{self._jobs}/{self._name}")["status"]
+        return {condition["type"] for condition in status.get("conditions", ())}
+
+
+@pytest.fixture
+def with_jobs(real_api):
+    with started(
+        program("kube-controller-manager", real_api.programs),
+        f"--kubeconfig={real_api.kubeconfig}",
+        "--controllers=job,serviceaccount",
+        "--leader-elect=false",
+        "--secure-port=0",
+    ):
+        yield real_api
+
+
+def test_lost_pods_are_replaced_and_one_that_comes_too_late_fails_nothing(with_jobs):
+    job = Job(with_jobs, "outlasts", hosts=9)
+    first = job.await_pods(9)
+    job.evict(first[0])
+    for index in range(1, 8):
+        job.end(first[index], "Failed")
+    assert set(job.await_pods(9).values()) & set(first.values()) == {first[8]}
+    job.end(first[8], "Succeeded")
+    until(lambda: "SuccessCriteriaMet" in job.conditions() and not job.pods(), "the job's success")
+    assert job.conditions() == {"SuccessCriteriaMet"}  # until the unreachable host is given up
+    with_jobs("DELETE", f"{job.PODS}/{first[0]}?gracePeriodSeconds=0")
+    until(lambda: "Complete" in job.conditions(), "the job's end")
+
+
+def test_an_index_that_has_used_up_its_retries_ends_the_job(with_jobs):
+    job = Job(with_jobs, "fails", hosts=2, backoffLimitPerIndex=0)
+    job.end(job.await_pods(2)[1], "Failed")
+    until(lambda: "Failed" in job.conditions() and not job.pods(), "the job's failure")
+
+
 @pytest.mark.parametrize("is_from_sdk", [False, True])
 def test_the_runtimes_pods_recover_from_a_kill(tmp_path, is_from_sdk):
-    (replicated,) = RUNTIME["spec"]["template"]["spec"]["replicatedJobs"]
-    (container,) = replicated["template"]["spec"]["template"]["spec"]["containers"]
+    (container,) = REPLICATED["template"]["spec"]["template"]["spec"]["containers"]
     command = [*container["command"], *JOB["spec"]["trainer"]["args"]]
     (tmp_path / "train.py").write_text(DIES_ONCE)
     key = secrets.token_hex(32)
