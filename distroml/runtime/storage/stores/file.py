@@ -1,14 +1,20 @@
-"""A directory as a checkpoint store: a file system that all nodes see, or the disk of one."""
+"""A directory as a checkpoint store: a file system that all nodes see, or the disk of one.
+
+An NFS client caches names, also those that it has not found. After another host's change it may therefore miss a file,
+or answer ESTALE. Opening the folder makes it ask the server, so each call does that and tries again before it gives up.
+"""
 
 from __future__ import annotations
 
 import contextlib
+import errno
 import hashlib
 import os
 import secrets
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import TypeVar
 
 from distroml.common.files import sync_directory
 from distroml.errors import StoreError
@@ -18,12 +24,19 @@ from distroml.runtime.storage.stores.interface import (
     MissingFile,
     Staged,
     Stored,
+    WriteAgain,
     check_path,
 )
 from distroml.runtime.storage.stores.publishing import publish
 
 TEMPORARY_PREFIX = ".tmp-"
 HASH_CHUNK_BYTES = 4 * 1024 * 1024
+_RETRIES = {errno.ENOENT: 1, errno.ESTALE: 3, errno.ENOTEMPTY: 3}
+"""How often a call is repeated after an error that another host's change can cause."""
+_STILL_OPEN_PREFIX = ".nfs"
+"""How NFS renames a deleted file that a process still has open. It goes away by itself."""
+
+_T = TypeVar("_T")
 
 
 class FileStore:
@@ -38,8 +51,7 @@ class FileStore:
         self._must_exist = must_exist
 
     def put_if_absent(self, path: str, parts: Sequence[Buffer]) -> Stored:
-        target = self._place(path)
-        with _store_errors("write", path):
+        def put(target: Path) -> Stored:
             if not target.exists():
                 _make_directory(target.parent)
                 temporary = _temporary_in(target.parent)
@@ -51,69 +63,59 @@ class FileStore:
                     temporary.unlink(missing_ok=True)
             return _stored_file(target)
 
+        return self._do("write", path, put)
+
     def guards_names(self, size_bytes: int) -> bool:
         return True
 
     @contextmanager
     def stage(self, path: str, size_bytes: int) -> Iterator[Staged]:
-        target = self._place(path)
-        with _store_errors("write", path):
+        def begin(target: Path) -> _StagedFile:
             _make_directory(target.parent)
-            staged = _StagedFile(_temporary_in(target.parent), path, target)
+            return _StagedFile(_temporary_in(target.parent), path, target)
+
+        staged = self._do("write", path, begin)
         try:
             yield staged
         finally:
             staged.close()
 
     def read(self, path: str, offset: int = 0, length: int | None = None) -> bytes:
-        with _store_errors("read", path), self._place(path).open("rb") as file:
-            file.seek(offset)
-            return file.read() if length is None else file.read(length)
+        def read(source: Path) -> bytes:
+            with source.open("rb") as file:
+                file.seek(offset)
+                return file.read() if length is None else file.read(length)
+
+        return self._do("read", path, read)
 
     def read_into(self, path: str, target: memoryview, offset: int = 0) -> int:
-        count = 0
-        with _store_errors("read", path), self._place(path).open("rb", buffering=0) as file:
-            file.seek(offset)
-            while count < len(target):
-                step = file.readinto(target[count : count + HASH_CHUNK_BYTES])
-                if not step:
-                    break
-                count += step
-        return count
+        def read(source: Path) -> int:
+            count = 0
+            with source.open("rb", buffering=0) as file:
+                file.seek(offset)
+                while count < len(target):
+                    step = file.readinto(target[count : count + HASH_CHUNK_BYTES])
+                    if not step:
+                        break
+                    count += step
+            return count
+
+        return self._do("read", path, read)
 
     def size(self, path: str) -> int:
-        with _store_errors("read", path):
-            return self._place(path).stat().st_size
+        return self._do("read", path, lambda file: file.stat().st_size)
 
     def list(self, directory: str) -> list[str]:
         start = self._place(directory) if directory else self._checked_root()
+        prefix = f"{directory}/" if directory else ""
         with _store_errors("list", directory):
-            return sorted(
-                file.relative_to(self.root).as_posix()
-                for file in start.rglob("*")
-                if file.is_file() and not file.name.startswith(TEMPORARY_PREFIX)
-            )
+            return _with_fresh_names(start, lambda top: sorted(_files_in(str(top), prefix)))
 
     def delete(self, path: str) -> None:
-        target = self._place(path)
-        with _store_errors("delete", path):
-            if not target.is_dir():
-                target.unlink(missing_ok=True)
-                return
-            for folder, folders, names in os.walk(target, topdown=False):
-                for name in names:
-                    Path(folder, name).unlink(missing_ok=True)
-                for name in folders:
-                    # A script's files may include links to directories, which are listed here.
-                    inner = Path(folder, name)
-                    with suppress(FileNotFoundError):  # several hosts may delete it at once
-                        inner.unlink() if inner.is_symlink() else inner.rmdir()
-            with suppress(FileNotFoundError):
-                target.rmdir()
+        self._do("delete", path, _delete)
 
     def put_latest(self, path: str, data: bytes) -> None:
-        target = self._place(path)
-        with _store_errors("write", path):
+        def put(target: Path) -> None:
             _make_directory(target.parent)
             temporary = _temporary_in(target.parent)
             try:
@@ -122,6 +124,8 @@ class FileStore:
                 sync_directory(target.parent)
             finally:
                 temporary.unlink(missing_ok=True)
+
+        self._do("write", path, put)
 
     def health(self) -> None:
         probe, taken = (_temporary_in(self._checked_root()) for _ in range(2))
@@ -159,6 +163,11 @@ class FileStore:
                 with contextlib.suppress(OSError):  # there are other files
                     file.parent.rmdir()
         return removed
+
+    def _do(self, action: str, path: str, call: Callable[[Path], _T]) -> _T:
+        target = self._place(path)
+        with _store_errors(action, path):
+            return _with_fresh_names(target, call)
 
     def _place(self, path: str) -> Path:
         return self._checked_root().joinpath(*check_path(path).split("/"))
@@ -203,9 +212,11 @@ class _StagedFile:
 
     def close(self) -> None:
         """Close the file and remove its temporary name."""
-        os.close(self._file)
-        with _store_errors("clean", self._path):
-            self._temporary.unlink(missing_ok=True)
+        with _store_errors("write", self._path):
+            try:
+                os.close(self._file)  # NFS repeats the error of a write here
+            finally:
+                _with_fresh_names(self._temporary, lambda file: file.unlink(missing_ok=True))
 
 
 @contextmanager
@@ -215,9 +226,64 @@ def _store_errors(action: str, path: str) -> Iterator[None]:
     except FileNotFoundError as error:
         raise MissingFile(f"The checkpoint store has no file {path!r}.", path=path) from error
     except OSError as error:
-        raise StoreError(
+        raise (WriteAgain if (action, error.errno) == ("write", errno.ESTALE) else StoreError)(
             f"The checkpoint store cannot {action} {path!r}: {error.strerror or error}.", path=path
         ) from error
+
+
+def _with_fresh_names(path: Path, call: Callable[[Path], _T]) -> _T:
+    """Return the result of ``call``, which is repeated if this host's view of the folders may be out of date."""
+    retries = 0
+    while True:
+        try:
+            return call(path)
+        except OSError as error:
+            if (retries := retries + 1) > _RETRIES.get(error.errno or 0, 0):
+                raise
+        for folder in path.parents:
+            with suppress(OSError):
+                os.close(os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
+                break
+
+
+def _files_in(folder: str, prefix: str) -> Iterator[str]:
+    """Yield the finished files below a folder, without a ``stat`` for each. A failure must not pass for an empty folder."""
+    try:
+        with os.scandir(folder) as found:
+            entries = list(found)
+    except (FileNotFoundError, NotADirectoryError, PermissionError):
+        return
+    for entry in entries:
+        if entry.is_dir(follow_symlinks=False):
+            yield from _files_in(entry.path, f"{prefix}{entry.name}/")
+        elif not entry.name.startswith(TEMPORARY_PREFIX) and _is_file(entry):
+            yield prefix + entry.name
+
+
+def _is_file(entry: os.DirEntry[str]) -> bool:
+    return os.path.isfile(entry.path) if entry.is_symlink() else entry.is_file()
+
+
+def _delete(target: Path) -> None:
+    if not target.is_dir():
+        target.unlink(missing_ok=True)
+        return
+    is_held = False
+    for folder, folders, names in os.walk(target, topdown=False):
+        for name in names:
+            if name.startswith(_STILL_OPEN_PREFIX):
+                with suppress(OSError):
+                    Path(folder, name).unlink()
+                is_held |= Path(folder, name).exists()
+            else:
+                Path(folder, name).unlink(missing_ok=True)
+        for name in folders:
+            # A script's files may include links to directories, which are listed here.
+            inner = Path(folder, name)
+            with suppress(OSError if is_held else FileNotFoundError):
+                inner.unlink() if inner.is_symlink() else inner.rmdir()
+    with suppress(OSError if is_held else FileNotFoundError):  # several hosts may delete it at once
+        target.rmdir()
 
 
 def _temporary_in(folder: Path) -> Path:

@@ -110,6 +110,12 @@ class FsspecStore:
         self._verified = False
         self._verify_exclusive()
 
+    def findings(self) -> str:
+        return ""
+
+    def adopt(self, findings: str) -> None:
+        self._verified = True
+
     def remove_orphans(self, directory: str, now: float, min_age_s: float = ORPHAN_AGE_S) -> int:
         """Do nothing and return 0, because both services expire unfinished uploads after seven days."""
         check_path(directory)

@@ -29,6 +29,8 @@ PROBE_CONTENT = (
     b"DistroML keeps checkpoints here; with this file it asks whether a name can be taken twice.\n"
 )
 
+_LOST_UPLOAD = (Kind.CONFLICT, Kind.NO_UPLOAD)
+
 Buffer = bytes | bytearray | memoryview
 
 
@@ -124,6 +126,26 @@ class StagingStore(Protocol):
         ...
 
 
+@runtime_checkable
+class ProbingStore(Protocol):
+    """A store that tests its server by writing to ``PROBE``, which many hosts cannot do at once."""
+
+    def findings(self) -> str:
+        """Return what ``health`` has found out about the server."""
+        ...
+
+    def adopt(self, findings: str) -> None:
+        """Rely on the ``findings`` of another host, and leave probing to ``health``.
+
+        With an empty text, small files count as guarded, and large ones do not.
+        """
+        ...
+
+
+class WriteAgain(StoreError):
+    """A staged file has been lost, as in a conflict with another upload. It may be written anew."""
+
+
 class MissingFile(StoreError):
     """There is no such file in the store."""
 
@@ -139,6 +161,24 @@ def exists(store: CheckpointStore, path: str) -> bool:
     except MissingFile:
         return False
     return True
+
+
+def create_once(store: CheckpointStore, path: str, data: bytes) -> bool:
+    """Create a small file that other hosts may create too, and return whether this call has.
+
+    A bucket limits the writes to one name, also those that fail. So this looks first, and once more after an error.
+
+    Raises:
+        StoreError: the store failed.
+    """
+    if exists(store, path):
+        return False
+    try:
+        return store.put_if_absent(path, [data]).created
+    except StoreError:
+        if exists(store, path):
+            return False
+        raise
 
 
 def read_stored(store: CheckpointStore, path: str) -> Stored:
@@ -164,7 +204,7 @@ def store_error(refused: Refused, action: str, path: str, store: str, at: str = 
     if refused.failure.kind is Kind.MISSING:
         return MissingFile(f"The checkpoint store {store} has no file {path!r}.", path=path)
     where = f"{store} at {at}" if at else store
-    return StoreError(
+    return (WriteAgain if refused.failure.kind in _LOST_UPLOAD else StoreError)(
         f"The checkpoint store {where} cannot {action} {path!r}: "
         f"{refused.failure.detail.rstrip('.')}.{refused.attempts_note}",
         path=path,

@@ -9,6 +9,8 @@ MAX_RETRY_S = 30.0
 """No retry starts once a request has been failing for this long."""
 FIRST_PAUSE_S = 0.1
 MAX_PAUSE_S = 5.0
+NAME_PAUSE_S = 1.0
+"""The least pause after HTTP 429 or a conflict, since Google and Cloudflare allow one write per second and name."""
 LEAST_BYTES_PER_S = 512 * 1024
 """Minimum transfer rate. An attempt times out after ``ATTEMPT_S`` plus its duration at this rate."""
 ATTEMPT_S = 30.0
@@ -35,7 +37,7 @@ def pause_s(
     if attempt >= MAX_ATTEMPTS:
         return None
     usual_s = min(MAX_PAUSE_S, FIRST_PAUSE_S * 2.0 ** (attempt - 1)) * (0.5 + chance / 2)
-    pause = max(asked_s, usual_s)
+    pause = max(asked_s, min(MAX_PAUSE_S, asked_s + usual_s))
     return pause if elapsed_s + pause <= MAX_RETRY_S + work_s else None
 
 

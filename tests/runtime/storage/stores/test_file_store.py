@@ -150,3 +150,50 @@ def test_a_folder_that_another_host_deletes_meanwhile_is_deleted(tmp_path, monke
     monkeypatch.setattr(Path, "rmdir", second)
     FileStore(tmp_path).delete("state")
     assert not (tmp_path / "state").exists()
+
+
+def failing(monkeypatch, owner, name, number, times):
+    call, left = getattr(owner, name), iter(range(times))
+
+    def fail(*arguments, **options):
+        if next(left, None) is not None:
+            raise OSError(number, os.strerror(number))
+        return call(*arguments, **options)
+
+    monkeypatch.setattr(owner, name, fail)
+
+
+@pytest.mark.parametrize(
+    ("owner", "name", "use", "result"),
+    [
+        (Path, "open", lambda store: store.read("d/x"), b"1"),
+        (Path, "open", lambda store: store.read_into("d/x", memoryview(bytearray(2))), 1),
+        (Path, "stat", lambda store: store.size("d/x"), 1),
+        (os, "scandir", lambda store: store.list("d"), ["d/x"]),
+        (os, "link", lambda store: store.put_if_absent("d/y", [b""]).created, True),
+        (Path, "replace", lambda store: store.put_latest("d/x", b""), None),
+        (Path, "rmdir", lambda store: store.delete("d"), None),
+    ],
+)
+def test_a_stale_handle_is_tried_again_and_never_passes_for_a_missing_file(
+    store, monkeypatch, owner, name, use, result
+) -> None:
+    store.put_latest("d/x", b"1")
+    with monkeypatch.context() as patch:
+        failing(patch, owner, name, errno.ESTALE, 100)
+        with pytest.raises(StoreError, match="Stale file handle"):
+            use(store)
+    failing(monkeypatch, owner, name, errno.ESTALE, 2)
+    assert use(store) == result
+
+
+def test_a_file_is_found_although_its_absence_was_cached(store, monkeypatch) -> None:
+    store.put_latest("d/x", b"1")
+    failing(monkeypatch, Path, "stat", errno.ENOENT, 1)
+    assert store.size("d/x") == 1
+
+
+def test_a_deleted_file_that_nfs_keeps_for_its_reader_is_no_error(store, monkeypatch) -> None:
+    store.put_latest("d/e/.nfs0001", b"1")
+    failing(monkeypatch, Path, "unlink", errno.EBUSY, 1)
+    store.delete("d")

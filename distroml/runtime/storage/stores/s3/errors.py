@@ -10,7 +10,7 @@ import time
 
 from distroml.runtime.storage.stores.objects import Failure, Kind
 from distroml.runtime.storage.stores.redaction import redacted
-from distroml.runtime.storage.stores.retrying import asked_wait_s
+from distroml.runtime.storage.stores.retrying import NAME_PAUSE_S, asked_wait_s
 
 
 class Incomplete(Exception):
@@ -142,7 +142,11 @@ def _of_response(response: dict[str, object]) -> Failure:
     code, status = str(error.get("Code", "")), meta.get("HTTPStatusCode")
     headers = meta.get("HTTPHeaders")
     retry_after = headers.get("retry-after", "") if isinstance(headers, dict) else ""
-    wait_s = asked_wait_s(str(retry_after), time.time()) if retry_after else 0.0
+    wait_s = (
+        asked_wait_s(str(retry_after), time.time())
+        if retry_after
+        else NAME_PAUSE_S * (status == 429)
+    )
     for key in (code, str(status)):
         if key in _BY_CODE:
             kind, detail = _BY_CODE[key]

@@ -130,6 +130,12 @@ class S3Store:
         self._verify_exclusive()
         self._condition(PART_BYTES + 1)
 
+    def findings(self) -> str:
+        return self._condition(PART_BYTES + 1).name
+
+    def adopt(self, findings: str) -> None:
+        self._verified, self._parts = True, Condition.__members__.get(findings, Condition.REFUSED)
+
     def remove_orphans(self, directory: str, now: float, min_age_s: float = UPLOAD_AGE_S) -> int:
         prefix = self._key(directory) + "/"
         with self._errors("clean", directory):
@@ -276,8 +282,7 @@ class S3Store:
         return self._parts
 
     async def _probe(self) -> None:
-        created = [await self._create(PROBE, PROBE_CONTENT) for _ in range(2)]
-        if created[1]:
+        if await self._create(PROBE, PROBE_CONTENT) and await self._create(PROBE, PROBE_CONTENT):
             raise StoreError(
                 f"{self._bucket.name} at {self.place.label} ignores If-None-Match, so two writers could "
                 "overwrite each other's checkpoints. Use a server that honors it, such as AWS or a current MinIO or Ceph.",
