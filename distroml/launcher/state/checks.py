@@ -6,12 +6,13 @@ import shlex
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from distroml.errors import StoreError
+from distroml.errors import CorruptCheckpoint, StoreError
 from distroml.launcher.cluster import Ended
 from distroml.launcher.console import USAGE_EXIT, say
 from distroml.launcher.state import arguments, changes, privacy
-from distroml.runtime.checkpoint.kept.folder import DAMAGE, StateFolder, folder_at
+from distroml.runtime.checkpoint.kept.folder import StateFolder, folder_at, in_parallel
 from distroml.runtime.checkpoint.kept.format import State
+from distroml.runtime.storage.stores.interface import MissingFile
 from distroml.spec.frameworks.torchrun import Line
 
 AFRESH: Final = "To start afresh, name another --state-dir, or delete this one."
@@ -41,12 +42,17 @@ def opened(option: str, given: str) -> Directory:
         raise StoreError(f"{option} cannot be used: {error.detail}") from None
 
 
+def check_readable(directory: Directory) -> None:
+    """Refuse states that this user cannot read."""
+    if (root := directory.folder.root) and (closed := privacy.closed_folder(root)):
+        raise Ended(USAGE_EXIT, f"{directory} cannot be read: {closed}.")
+
+
 def check_access(line: Line, directory: Directory) -> None:
     """Refuse states that this user cannot read, or that a stranger can write."""
     if (root := directory.folder.root) is None:
         return
-    if closed := privacy.closed_folder(root):
-        raise Ended(USAGE_EXIT, f"{directory} cannot be read: {closed}.")
+    check_readable(directory)
     opening = privacy.open_to_strangers(root, line.script, may_write=not directory.is_source)
     if opening and line.extra.get("accept_changes"):  # which may have been given for another reason
         say(f"--accept-changes trusts {directory}, although {opening}")
@@ -58,15 +64,27 @@ def check_access(line: Line, directory: Directory) -> None:
         )
 
 
-def check_arguments(line: Line, directory: Directory, state: State) -> None:
-    """Refuse a state that a command with other arguments has written."""
-    own, kept = arguments.of_line(line), []
-    for rank in range(state.rank_count):  # hosts may have different arguments
-        with suppress(*DAMAGE):  # the ranks report it
-            kept.append(arguments.masked(directory.folder.open(state, rank).header.origin.arguments))  # fmt: skip
-        if own in kept:
-            break
-    check_same(line, directory, state, changes.in_arguments(kept or [own], own))
+def check_arguments(line: Line, directory: Directory, state: State, host_ranks: int = 1) -> None:
+    """Refuse a state that a command with other arguments has written.
+
+    Hosts may have different arguments, so any rank's will do. Those that most likely fit are read first.
+    """
+    own, kept = arguments.of_line(line), dict[tuple[str, ...], None]()
+
+    def read(rank: int) -> None:
+        with suppress(CorruptCheckpoint):  # the ranks report it
+            words = directory.folder.open(state, rank).header.origin.arguments
+            kept[tuple(arguments.masked(words))] = None
+
+    everyone = range(state.rank_count)
+    for ranks in ([0], [line.node_rank * host_ranks % state.rank_count], everyone):
+        if line.extra.get("accept_changes") or tuple(own) in kept:
+            return
+        try:
+            in_parallel(read, ranks)
+        except MissingFile:  # a run has replaced the state meanwhile
+            return
+    check_same(line, directory, state, changes.in_arguments(sorted(kept) or [own], own))
 
 
 def check_same(line: Line, directory: Directory, state: State | None, change: str) -> None:

@@ -7,17 +7,16 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
 from typing import Final
 
 from msgspec.structs import replace
 
 from distroml import __version__
 from distroml.cli.report.record.format import StateUse, tag_of
-from distroml.errors import Conflict, DistroMLError
+from distroml.errors import DistroMLError
 from distroml.launcher import options
-from distroml.launcher.cluster import Cluster, Ended, Host
-from distroml.launcher.console import FAILED_EXIT, say
+from distroml.launcher.cluster import Cluster, Host
+from distroml.launcher.console import say
 from distroml.launcher.signals import Signalled
 from distroml.launcher.state import (
     admission,
@@ -34,7 +33,6 @@ from distroml.launcher.state.writer import Writer, Written
 from distroml.model.jobs.evidence.causes import CauseCode
 from distroml.model.layout.script_facts import Writing
 from distroml.runtime.checkpoint.kept.format import Origin
-from distroml.runtime.checkpoint.kept.lease import Lease
 from distroml.runtime.script.inside.restore.rollback.kept import wire
 from distroml.runtime.script.worker.memory import costs
 from distroml.runtime.script.worker.memory.listener import Listener
@@ -61,23 +59,13 @@ class StateDirectory:
 
     def __init__(self, line: Line, host: Host, cluster: Cluster, admitted: Admitted) -> None:
         folder = self.folder = admitted.directory.folder
-        admission.check_ranks(line, admitted, cluster.rank_counts or range(host.ranks, host.ranks + 1))  # fmt: skip
-        admission.prepare(folder)
-        # Another task may have used the directory since this one was admitted.
-        check_task = partial(admission.check_task, line, host.environ, admitted.directory)
-        try:
-            self._lease = lease = Lease(folder.store, cluster.key, say, check_task, self._cleared)
-        except Conflict as error:
-            text = f"--state-dir {folder.place} cannot be used: {error.detail} End that run, or name another directory."
-            raise Ended(FAILED_EXIT, text) from None
-        if task := scheduler.array_task(host.environ):
-            folder.ledger.note_task(lease.number, task.number)
-        retention.take_over(admitted.directory, admitted.found)
+        self._lease = lease = admission.enter(line, host, cluster, admitted)
+        self._has_few_hosts = admitted.found is not None
         self._failure_before, self._finish = lease.failure_before(), admission.finish_for(line)
-        state = admitted.found.usable
-        self.has_state, self._admitted_step = state is not None, state.name.step if state else None
+        state = admitted.found.usable if admitted.found else lease.start.state
+        self._admitted_step = state.name.step if state else None
+        self.has_state = state is not None or folder.ledger.saved() is not None
         self._secrets = Secrets(values_in(host.environ, line.script_args))
-        self._keep_every: int | None = line.extra.get("keep_every_n_steps")
         self._environ, self._every_s = host.environ, options.duration_s(line, "state_every")
         self._grace_s = float(options.shutdown_timeout_s(line))
         self._cost: Cost | None = None
@@ -91,7 +79,8 @@ class StateDirectory:
         self._said_step: int | None = None
         origin = Origin(version=__version__, arguments=arguments.of_line(line))
         destination = Destination(folder, lease.number, origin, lease.check)
-        self._writer = Writer(destination, self._written, timing.others_s(self._grace_s))
+        committer = retention.Committer(folder, lease, line.extra.get("keep_every_n_steps"))
+        self._writer = Writer(destination, committer, self._written, timing.others_s(self._grace_s))
         terms = wire.Terms(
             place=folder.place,
             run=lease.number,
@@ -99,7 +88,7 @@ class StateDirectory:
             patience_s=timing.patience_s(self._grace_s, None),
             holds_signals=True,
             accepts_changes=line.extra.get("accept_changes", False),
-            branched_run=admitted.branched_run,
+            branched_run=lease.start.branched_run,
             failure=self._failure_before,
         )
         self._listener = self._writer.listener = Listener(host.directory / wire.SOCKET, terms, self._writer.write)  # fmt: skip
@@ -175,16 +164,7 @@ class StateDirectory:
         if not self._is_suspect:
             self._writer.write()
 
-    def _cleared(self) -> None:
-        say(
-            f"--state-dir {self.folder.place} was deleted while this run used it, with all its states. New ones are still "
-            "saved there. If the script clears a folder that holds it, its next start deletes them too: move the "
-            "directory out of that folder first"
-        )
-        admission.prepare(self.folder)
-
     def _written(self, written: Written) -> None:
-        retention.note_whole(self.folder, written.name, self._keep_every)
         is_first, self._written_s = self._cost is None, time.monotonic()
         self._cost = Cost(written.size_bytes, self._waiting_s, written.writing_s)
         cost = Writing(size_bytes=written.size_bytes, took_s=self._cost.total_s, grace_s=self._grace_s, step=written.name.step)  # fmt: skip
@@ -201,6 +181,8 @@ class StateDirectory:
             say(f"the state of step {step} is in {self.folder.place}")
 
     def _say_what_is_kept(self) -> None:
+        if not (self._has_few_hosts or self._lease.ownership.is_owner):
+            return  # a listing has an entry for each rank
         with suppress(DistroMLError):  # the writer has reported it
             if states := self.folder.whole_states():
                 say(f"the same command continues from step {states[0].name.step}")

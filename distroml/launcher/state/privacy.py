@@ -14,11 +14,11 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from distroml.common.files import make_directory
-from distroml.runtime.checkpoint.kept.format import PACKS, RUNS, STATES
+from distroml.runtime.checkpoint.kept.format import HOSTS, PACKS, RUNS, STATES
 from distroml.runtime.storage.stores.file import TEMPORARY_PREFIX
 
 PRIVATE: Final = 0o700
-_FOLDERS: Final = (STATES, PACKS, "appends", RUNS)
+_FOLDERS: Final = (STATES, PACKS, "appends", RUNS, HOSTS)
 _OF_RUNS: Final = re.compile(r"hosts|\..*|\d+\.\S+|.*\.(?:json|pinned|doomed)")
 """What DistroML puts into ``runs``, which is also a common name for a project's own folder."""
 MAX_DEPTH: Final = 2

@@ -15,7 +15,7 @@ import pytest
 from distroml.cli.main import run
 from distroml.errors import StoreError
 from distroml.launcher import options
-from distroml.launcher.cluster import Ended, Host
+from distroml.launcher.cluster import Cluster, Ended, Host
 from distroml.launcher.state import admission, arguments, privacy, retention
 from distroml.launcher.state.privacy import Entry, Trusted
 from distroml.runtime.checkpoint.kept import format, weights
@@ -74,11 +74,7 @@ def train(*steps, words="--state-dir state t.py", finishes=False, **environ):
     """Do with the directory what a run does that saves at ``steps``, and return the step that it has begun with."""
     line, admitted = line_of(words), admit(words, **environ)
     folder, begun = admitted.directory.folder, admitted.found.usable
-    admission.prepare(folder)
-    with closing(Lease(folder.store, secrets.token_hex(4), print)) as lease:
-        for task in environ.values():
-            folder.ledger.note_task(lease.number, int(task))
-        retention.take_over(admitted.directory, admitted.found)
+    with closing(admission.enter(line, Host(Path(), 2, environ), Cluster(run_id="a"), admitted)) as lease:  # fmt: skip
         for step in steps:
             name = StateName(lease.number, 1, step, step)
             write(folder, name, " ".join(arguments.of_line(line)))
@@ -321,7 +317,7 @@ def test_a_branch_leaves_its_source_untouched_and_the_same_command_continues_it(
     assert run(["checkpoint", "verify", new]) == 0
     folder_at(old).store.delete("states")
     assert train(12, 13, words=words) == 11
-    assert admit(f"--state-dir {new} t.py").branched_run == 2
+    assert folder_at(new).ledger.branch().state.run == 2
 
 
 def test_a_copy_that_was_interrupted_is_completed_with_the_same_state(monkeypatch):

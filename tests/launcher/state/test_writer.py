@@ -4,9 +4,11 @@ from types import SimpleNamespace
 
 import pytest
 
+from distroml.launcher.state.retention import Committer
 from distroml.launcher.state.writer import Writer
 from distroml.runtime.checkpoint.kept.folder import StateFolder
 from distroml.runtime.checkpoint.kept.format import Origin
+from distroml.runtime.checkpoint.kept.lease import Lease
 from distroml.runtime.script.inside.restore.rollback.arenas.arena import Arena
 from distroml.runtime.script.worker.memory import listener
 from distroml.runtime.script.worker.memory.writing import Destination
@@ -30,10 +32,13 @@ def test_a_host_writes_the_newest_one_that_becomes_whole(own_ranks, old, new, ke
         for arena in Node(ranks, 10, generation=generation, rank_count=count).arenas
     ]
     node = listener.Node(2, frozenset(own_ranks), [Arena(arena.descriptor) for arena in held])
-    writer = Writer(Destination(folder, 1, Origin(version="0")), lambda written: None, others_s=0)
+    lease = Lease(folder.store, "run", print)
+    to = Destination(folder, 1, Origin(version="0"))
+    writer = Writer(to, Committer(folder, lease, None), lambda written: None, others_s=0)
     writer.listener = SimpleNamespace(node=node, resumed=None)
     writer.write()
     writer.wait()
+    lease.close()
     for arena in held:
         arena.close()
     assert [(state.name.step, state.rank_count) for state in folder.whole_states()] == [(10, kept)]

@@ -3,25 +3,38 @@
 from __future__ import annotations
 
 import os
+import random
+import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
+from itertools import count
 from pathlib import Path
 from typing import Final, NamedTuple, TypeVar
 
 from distroml.errors import CorruptCheckpoint, StoreError
 from distroml.runtime.checkpoint.kept import format
-from distroml.runtime.checkpoint.kept.format import PACKS, STATES, Header, State, StateName
+from distroml.runtime.checkpoint.kept.format import PACKS, STATES, WRITERS, Header, State, StateName
 from distroml.runtime.checkpoint.kept.ledger import Ledger
 from distroml.runtime.storage.stores.file import FileStore
-from distroml.runtime.storage.stores.interface import Buffer, MissingFile, StagingStore, exists
+from distroml.runtime.storage.stores.interface import (
+    Buffer,
+    CheckpointStore,
+    MissingFile,
+    StagingStore,
+    WriteAgain,
+    exists,
+)
 from distroml.runtime.storage.stores.opening import open_place
+from distroml.runtime.storage.stores.retrying import NAME_PAUSE_S, pause_s
 
 THREADS: Final = 4
 """The number of files that one process reads or writes at a time."""
 CHUNK_BYTES: Final = 8 * 2**20
 """The size of one write. The disk works on it while the next is copied."""
+MAX_HEADER_BYTES: Final = 16 * 2**20
+"""The size up to which a header is read without asking whether its file is that large."""
 DAMAGE: Final = (CorruptCheckpoint, MissingFile)
 """The errors that blame a state, and not the store."""
 
@@ -63,11 +76,21 @@ class StateFolder:
         """Return the states that have a file of each rank, newest first."""
         return [state for state in self.states() if not state.missing]
 
+    def missing_from(self, state: State) -> list[int]:
+        """Return the ranks whose files one state lacks now."""
+        found = format.states_in(self.store.list(f"{STATES}/{state.name}"))
+        fitting = (one.missing for one in found if one.rank_count == state.rank_count)
+        return next(fitting, list(range(state.rank_count)))
+
+    def has_rank(self, state: State, rank: int) -> bool:
+        return exists(self.store, format.rank_path(state.name, rank, state.rank_count))
+
     def open(self, state: State, rank: int) -> RankFile:
         """Read the header of a rank's file, or raise one of ``DAMAGE``."""
         path, begin = format.rank_path(state.name, rank, state.rank_count), format.PREAMBLE.size
         preamble = self.store.read(path, 0, begin)
-        size_bytes = min(format.header_bytes(path, preamble), self.store.size(path))
+        if (size_bytes := format.header_bytes(path, preamble)) > MAX_HEADER_BYTES:
+            size_bytes = min(size_bytes, self.store.size(path))
         header = format.decode(path, preamble, self.store.read(path, begin, size_bytes))
         return RankFile(path, header, begin + size_bytes)
 
@@ -87,11 +110,11 @@ class StateFolder:
         Args:
             check: is called before each file is written, and again before it gets its name. It may raise.
         """
+        in_parallel(lambda path: self.create_one(path, files[path], check), list(files))
 
-        def create(path: str) -> None:
-            self._create(path, sum(map(len, files[path])), files[path], check)
-
-        in_parallel(create, list(files))
+    def create_one(self, path: str, parts: Sequence[Buffer], check: Callable[[], None]) -> None:
+        """Do as ``create`` does, with one file."""
+        self._create(path, sum(map(len, parts)), lambda: parts, check)
 
     def copy_from(
         self, source: StateFolder, paths: Sequence[str], check: Callable[[], None]
@@ -101,43 +124,60 @@ class StateFolder:
         def copy(path: str) -> None:
             size_bytes = source.store.size(path)
             offsets = range(0, size_bytes, CHUNK_BYTES)
-            parts = (source.store.read(path, offset, CHUNK_BYTES) for offset in offsets)
-            self._create(path, size_bytes, parts, check)
+            read = partial(source.store.read, path, length=CHUNK_BYTES)
+            self._create(path, size_bytes, lambda: map(read, offsets), check)
 
         in_parallel(copy, paths)
 
-    def prune(self) -> None:
-        """Delete the superseded states that are not pinned, and the packs that only they or unfinished writes have used."""
+    def prune(self, check: Callable[[], None] = lambda: None) -> None:
+        """Delete the superseded states that are not pinned, and the packs that only they or unfinished writes have used.
+
+        Args:
+            check: is called between what is read and each deletion that follows from it. It raises if another host may
+                have deleted something meanwhile.
+        """
         states = self.states()
+        self._packs = {state.name: self._packs[state.name] for state in states if state.name in self._packs}  # fmt: skip
         if newest := next((state for state in states if not state.missing), None):
-            self._delete(states, format.superseded(states), newest.name)
+            check()
+            with suppress(StoreError):  # a late host may be adding to them
+                self.store.delete(WRITERS)
+            self._delete(states, format.superseded(states), newest.name, check)
 
     def remove(self, state: State) -> None:
         """Delete one state unless it is pinned, and the packs that no other uses."""
-        self._delete(self.states(), [state], state.name)
+        self._delete(self.states(), [state], state.name, lambda: None)
 
     def discard_packs(self, name: StateName) -> None:
         """Free the space of a state that could not be written, except for what other hosts' rank files use."""
-        self._delete_unused([state for state in self.states() if state.name == name], name.__eq__)
+        begun = [state for state in self.states() if state.name == name]
+        self._delete_unused(begun, name.__eq__, lambda: None)
 
-    def _delete(self, states: list[State], unwanted: list[State], last: StateName) -> None:
+    def _delete(
+        self, states: list[State], unwanted: list[State], last: StateName, check: Callable[[], None]
+    ) -> None:
         """Delete some of the states, and the unused packs that were written for ``last`` or before it."""
         pins, staying = self.ledger.pins(), list(states)
         for state in (state for state in unwanted if state.name not in pins):
+            check()
             with self.ledger.dooming(state.name) as may_go:
                 if may_go:
                     self.store.delete(f"{STATES}/{state.name}")
                     self._packs.pop(state.name, None)
                     staying = [other for other in staying if other.name != state.name]
-        self._delete_unused(staying, lambda name: name <= last, pins)
+        self._delete_unused(staying, lambda name: name <= last, check, pins)
 
     def _delete_unused(
         self,
         states: list[State],
         may_go: Callable[[StateName], bool],
+        check: Callable[[], None],
         pins: Collection[StateName] = (),
     ) -> None:
-        used = {path for state in states for path in self._packs_of(state)}
+        try:
+            used = {path for state in states for path in self._packs_of(state)}
+        except MissingFile:
+            return  # states that were not listed may have replaced this one, and use its packs
         # Rank files that have yet to arrive may name any pack that is not newer than they are.
         awaited = max((name for name in pins if name not in self._packs), default=None)
         packs: dict[StateName, list[str]] = {}
@@ -146,51 +186,70 @@ class StateFolder:
             if name and may_go(name) and (awaited is None or name > awaited):
                 packs.setdefault(name, []).append(path)
         for name, paths in packs.items():
-            unused = [path for path in paths if path not in used]
-            for path in [f"{PACKS}/{name}"] if unused == paths else unused:
-                self.store.delete(path)
+            if unused := [path for path in paths if path not in used]:
+                check()
+                in_parallel(self.store.delete, [f"{PACKS}/{name}"] if unused == paths else unused)
 
     def _packs_of(self, state: State) -> set[str]:
         if state.name in self._packs:
             return self._packs[state.name]
+        packs = set[str]()
+
+        def add(rank: int) -> bool:
+            with suppress(CorruptCheckpoint):  # nothing can be loaded through such a file
+                packs.update([pack.path for pack in self.open(state, rank).header.packs])
+                return True
+            return False
+
         ranks = sorted(set(range(state.rank_count)) - set(state.missing))
-        found = in_parallel(partial(self._packs_of_rank, state), ranks)
-        packs = {path for paths in found for path in paths or ()}
-        if not state.missing and None not in found:
+        if all(in_parallel(add, ranks)) and not state.missing:
             self._packs[state.name] = packs
         return packs
 
-    def _packs_of_rank(self, state: State, rank: int) -> list[str] | None:
-        with suppress(*DAMAGE):  # nothing can be loaded through such a file
-            return [pack.path for pack in self.open(state, rank).header.packs]
-        return None
-
     def _create(
-        self, path: str, size_bytes: int, parts: Iterable[Buffer], check: Callable[[], None]
+        self,
+        path: str,
+        size_bytes: int,
+        parts: Callable[[], Iterable[Buffer]],
+        check: Callable[[], None],
     ) -> None:
-        store = self.store
-        if exists(store, path):
-            return
-        check()
-        if isinstance(store, StagingStore):
-            with store.stage(path, size_bytes) as staged:
-                offset = 0
-                for part in (memoryview(buffer) for buffer in parts):
-                    for begin in range(0, len(part), CHUNK_BYTES):
-                        staged.write(offset + begin, part[begin : begin + CHUNK_BYTES])
-                    offset += len(part)
-                staged.sync()
-                check()
-                if not staged.publish():
+        for attempt in count(1):
+            try:
+                if exists(self.store, path) or not _write(self.store, path, size_bytes, parts(), check):  # fmt: skip
                     return
-        else:
-            copy = b"".join(parts)
-            check()
-            if not store.put_if_absent(path, [copy]).created:
-                return
-        if (found_bytes := store.size(path)) != size_bytes:
-            store.delete(path)
+                break
+            except WriteAgain:  # after a conflict, the other writer's file mostly appears
+                wait_s = pause_s(attempt, 0.0, NAME_PAUSE_S, random.SystemRandom().random())
+                if wait_s is None:
+                    raise
+                time.sleep(wait_s)
+        if (found_bytes := self.store.size(path)) != size_bytes:
+            self.store.delete(path)
             raise StoreError(f"{path} has {found_bytes:,} bytes instead of {size_bytes:,}.")
+
+
+def _write(
+    store: CheckpointStore,
+    path: str,
+    size_bytes: int,
+    parts: Iterable[Buffer],
+    check: Callable[[], None],
+) -> bool:
+    """Write a file, and return False if another writer has been faster."""
+    check()
+    if not isinstance(store, StagingStore):
+        copy = b"".join(parts)
+        check()
+        return store.put_if_absent(path, [copy]).created
+    with store.stage(path, size_bytes) as staged:
+        offset = 0
+        for part in (memoryview(buffer) for buffer in parts):
+            for begin in range(0, len(part), CHUNK_BYTES):
+                staged.write(offset + begin, part[begin : begin + CHUNK_BYTES])
+            offset += len(part)
+        staged.sync()
+        check()
+        return staged.publish()
 
 
 def folder_at(given: str) -> StateFolder:

@@ -24,6 +24,8 @@ from distroml.errors import CorruptCheckpoint, StoreError
 
 FORMAT: Final = 1
 STATES, PACKS, RUNS = "states", "packs", "runs"
+OWNERS, HOSTS, WRITERS = f"{RUNS}/hosts", ".hosts", ".writers"
+"""The folders that matter only while a run lasts. Every host lists ``RUNS``, so the last two lie outside of it."""
 PACK_BYTES: Final = 128 * 2**20
 """The average size of a pack."""
 SMALL_BYTES: Final = 16 * 2**10

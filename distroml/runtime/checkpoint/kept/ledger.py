@@ -13,7 +13,12 @@ from msgspec import Struct
 from distroml.common.decoders import decode_json
 from distroml.errors import UNDECODABLE, CorruptCheckpoint, StoreError
 from distroml.runtime.checkpoint.kept.format import RUNS, StateName, name_in
-from distroml.runtime.storage.stores.interface import CheckpointStore, MissingFile, exists
+from distroml.runtime.storage.stores.interface import (
+    CheckpointStore,
+    MissingFile,
+    create_once,
+    exists,
+)
 
 UNKNOWN: Final = StateName(0, 0, 0, 0)
 """Stands for a saved state whose name cannot be read."""
@@ -89,7 +94,7 @@ class Ledger:
 
     def begin_branch(self, branch: Branch) -> Branch:
         """Record which state is about to be copied here, and return the choice of the first host that has done so."""
-        self._store.put_if_absent(_BRANCH, [msgspec.json.encode(branch)])
+        create_once(self._store, _BRANCH, msgspec.json.encode(branch))
         return self.branch() or branch
 
     def tasks(self, up_to_run: int) -> set[int]:

@@ -12,7 +12,7 @@ from distroml.runtime.checkpoint.kept.ledger import UNKNOWN
 from distroml.runtime.storage.stores.interface import MissingFile
 
 MAX_RANKS: Final = 64
-"""The number of a state's rank files that are looked at, since every host does so. The ranks check all as they load."""
+"""The number of a state's rank files that are looked at, since a run waits for that. The ranks check all as they load."""
 MAX_TRIES: Final = 3
 """How often a directory is surveyed while a run keeps replacing its states."""
 

@@ -5,18 +5,18 @@ import subprocess
 import pytest
 
 from distroml.errors import Conflict
-from distroml.runtime.checkpoint.kept import lease
+from distroml.runtime.checkpoint.kept import lease, ownership
 from distroml.runtime.checkpoint.kept.lease import Finish, Lease, finish_of
 from distroml.runtime.storage.stores.file import FileStore
 
 
 @pytest.fixture
 def take(tmp_path, monkeypatch):
-    monkeypatch.setattr(lease, "HEARTBEAT_S", 0.01)
+    monkeypatch.setattr(ownership, "HEARTBEAT_S", 0.01)
     store, taken, said = FileStore(tmp_path), [], []
 
     def take(run):
-        taken.append(Lease(store, run, said.append))
+        taken.append(Lease(store, run, said.append, hosts=ownership.Hosts(1, 2)))
         return taken[-1]
 
     take.store, take.said = store, said
@@ -26,9 +26,8 @@ def take(tmp_path, monkeypatch):
 
 
 def freeze(held):
-    held._is_closed.set()
-    held._thread.join()
-    held._is_closed.clear()
+    held.ownership._is_closed.set()
+    held.ownership._thread.join()
 
 
 def test_the_hosts_of_a_run_share_it_until_the_last_has_left(take):
@@ -38,14 +37,14 @@ def test_the_hosts_of_a_run_share_it_until_the_last_has_left(take):
     with pytest.raises(Conflict, match="another run uses it"):
         take("b")
     second.close()
-    assert take("b").number == 2
+    assert take("c").number == 2
 
 
 def test_a_run_whose_process_is_gone_is_not_waited_for(take, monkeypatch):
     with subprocess.Popen(["true"]) as gone:
         pass
     with monkeypatch.context() as patch:
-        patch.setattr(lease.os, "getpid", lambda: gone.pid)
+        patch.setattr(ownership.os, "getpid", lambda: gone.pid)
         freeze(take("a"))
     assert take("b").number == 2
     assert not take.said

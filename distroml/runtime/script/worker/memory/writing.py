@@ -10,6 +10,7 @@ from distroml.errors import DistroMLError
 from distroml.runtime.checkpoint.kept import format
 from distroml.runtime.checkpoint.kept.folder import DAMAGE, StateFolder
 from distroml.runtime.checkpoint.kept.format import Header, Origin, State, StateName
+from distroml.runtime.checkpoint.kept.sharing import SharedPacks, Sharing
 from distroml.runtime.script.inside.restore.rollback import plans
 from distroml.runtime.script.inside.restore.rollback.arenas.arena import Arena
 from distroml.runtime.script.inside.restore.rollback.plans import Label
@@ -28,15 +29,10 @@ class Destination(NamedTuple):
     origin: Origin
     check: Callable[[], None] = lambda: None
     """Raises if this run may no longer write there."""
-
-    resumed_step: int | None = None
-    """The step of the state that this run has loaded, and thereby verified."""
-
-    def sound_states(self) -> list[State]:
-        """Return the whole states that this run has written or loaded, newest first. Any other may be damaged."""
-        whole = self.folder.whole_states()
-        loaded = [state for state in whole if state.name.step == self.resumed_step]
-        return [state for state in whole if state.name.run == self.run or state in loaded[:1]]
+    earlier: State | None = None
+    """A sound state whose packs may be used again."""
+    sharing: Sharing | None = None
+    """Is None if no other host writes the same packs there."""
 
     def name_of(self, label: Label) -> StateName:
         return StateName(self.run, label.generation, label.serial, label.step)
@@ -47,6 +43,13 @@ def labels_in(arenas: Sequence[Arena]) -> list[Label]:
     for arena in arenas:
         arena.reload()
     return sorted({label for arena in arenas for label in arena.snapshots}, reverse=True)
+
+
+def ranks_in(arenas: Sequence[Arena], label: Label) -> set[int]:
+    """Return the ranks of a snapshot whose outlines a node has: its own, and those of which it has copies."""
+    holdings = (arena.snapshots.get(label) for arena in arenas)
+    pieces = (piece for holding in filter(None, holdings) for piece in holding.pieces.values())
+    return {rank for piece in pieces for rank in piece.outlines}
 
 
 def write(to: Destination, arenas: Sequence[Arena], label: Label, ranks: Collection[int]) -> int:
@@ -60,25 +63,35 @@ def write(to: Destination, arenas: Sequence[Arena], label: Label, ranks: Collect
     holders = [arena for arena in arenas if label in arena.snapshots]
     buffers = {key: arena.buffer(key) for arena in holders for key in arena.snapshots[label].blobs}
     contents = plans.whole_ranks([arena.snapshots[label] for arena in holders], ranks)
-    name, earlier = to.name_of(label), to.sound_states()[:1]
+    name = to.name_of(label)
     packs, rank_files = dict[str, list[Buffer]](), dict[str, list[Buffer]]()
     for rank, (outline, sizes) in contents.items():
-        layout = format.lay_out(name, to.origin, outline, sizes, _header(to.folder, earlier, rank))
+        layout = format.lay_out(name, to.origin, outline, sizes, _header(to, rank))
         packs |= {path: [buffers[key] for key in keys] for path, keys in layout.new_packs.items()}
         path = format.rank_path(name, rank, label.rank_count)
         rank_files[path] = [format.encode(layout.header), *(buffers[key] for key in layout.small)]
 
-    def check() -> None:
+    def check_arenas() -> None:
         # An arena frees a snapshot's extents only after its index has lost the snapshot.
         if not all(arena.still_has(label) for arena in holders):
             raise Dropped(f"The snapshot of step {label.step} is gone.")
+
+    def check() -> None:
+        check_arenas()
         to.check()
 
-    # Nodes with the same packs begin at different ones, and skip what the others have written.
-    paths = sorted(packs)
-    first = len(paths) * min(contents, default=0) // label.rank_count
-    to.folder.create({path: packs[path] for path in paths[first:] + paths[:first]}, check)
-    to.folder.create(rank_files, check)
+    if to.sharing is None:
+        to.folder.create(packs, check)
+        to.folder.create(rank_files, check)
+    elif contents:
+        # Nodes with the same packs begin at different ones. All ask the same files in ``to.check``, so they do it rarely.
+        paths = sorted(packs)
+        first = len(paths) * min(contents) // label.rank_count
+        packs = {path: packs[path] for path in paths[first:] + paths[:first]}
+        check()
+        SharedPacks(to.folder, name, packs, to.sharing, check_arenas).create()
+        check()
+        to.folder.create(rank_files, check_arenas)
     return size_of(contents)
 
 
@@ -89,10 +102,9 @@ def size_of(contents: Mapping[int, tuple[bytes, Mapping[bytes, int]]]) -> int:
     )
 
 
-def _header(folder: StateFolder, states: Sequence[State], rank: int) -> Header | None:
-    """Return the rank's header in the first of ``states``, if it has one that can be read."""
-    with suppress(*DAMAGE):
-        for state in states:
-            if rank < state.rank_count:
-                return folder.open(state, rank).header
+def _header(to: Destination, rank: int) -> Header | None:
+    """Return the rank's header in the earlier state, if it has one that can be read."""
+    if to.earlier is not None and rank < to.earlier.rank_count:
+        with suppress(*DAMAGE):
+            return to.folder.open(to.earlier, rank).header
     return None

@@ -48,7 +48,9 @@ class Node:
             arena.record(self.label, Holding(keys, pieces))
 
     def write(self, folder, check=lambda: None):
-        to = Destination(folder, 1, Origin(version="0"), check)
+        to = Destination(
+            folder, 1, Origin(version="0"), check, max(folder.whole_states(), default=None)
+        )
         with contextlib.ExitStack() as stack:
             readers = [Arena(arena.descriptor) for arena in self.arenas]
             for arena in self.arenas:

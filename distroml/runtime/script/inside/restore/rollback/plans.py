@@ -184,7 +184,8 @@ def share_out_parts(parts: Sequence[Mapping[int, Offer]]) -> list[Pieces]:
 
 def old_ranks_of(rank: int, rank_count: int, old_count: int) -> list[int]:
     """Return a rank's share of the ranks of a snapshot. Their shards mostly overlap its own."""
-    return [old for old in range(old_count) if old * rank_count // old_count == rank]
+    first, end = (-(-own * old_count // rank_count) for own in (rank, rank + 1))
+    return list(range(first, end))
 
 
 def predecessor_of(rank: int, old_count: int) -> int:

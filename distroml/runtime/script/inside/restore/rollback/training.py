@@ -652,7 +652,7 @@ class Training:
         """Tell the writer where the ranks resume. A memory snapshot is kept too if an error has ended its start."""
         if self.label is not None and not self.is_from_store and self.rank_info.has_raised:
             keeper.have_written()
-        keeper.announce_start(self.label and self.label.step, code_digest())
+        keeper.announce_start(self.label and self.label.step, code_digest(), self._loaded_state)
 
     def _secure(self, position: object) -> None:
         """Take the loaded snapshot again, since the loss of a node has left parts of it without a copy."""

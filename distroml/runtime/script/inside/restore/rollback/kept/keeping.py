@@ -12,6 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from distroml.runtime.checkpoint.kept.format import State
 from distroml.runtime.script.inside.restore.rollback.arenas.keepers import short_path
 from distroml.runtime.script.inside.restore.rollback.kept import wire
 from distroml.runtime.script.inside.restore.rollback.kept.requests import Requests
@@ -76,8 +77,8 @@ class Keeping:
             self._send(wire.Fetch())
             self._is_fetched.wait()
 
-    def announce_start(self, step: int | None, code: str) -> None:
-        self._send(wire.Resumed(step, code))
+    def announce_start(self, step: int | None, code: str, state: State | None) -> None:
+        self._send(wire.Resumed(step, code, state))
 
     def have_written(self) -> None:
         """Hand the newest snapshot to the writer, although it has not asked."""

@@ -11,6 +11,7 @@ import msgspec
 from msgspec import Struct
 
 from distroml.common.decoders import decode_msgpack
+from distroml.runtime.checkpoint.kept.format import State
 from distroml.runtime.checkpoint.kept.lease import Failure
 from distroml.runtime.script.inside.injected import line
 from distroml.runtime.script.inside.restore.rollback.arenas import keepers
@@ -48,6 +49,8 @@ class Resumed(Struct, frozen=True, tag=True):
     """The step of the snapshot that it has selected, if any."""
     code: str
     """A digest of the user's code."""
+    state: State | None = None
+    """The kept state from which the snapshot was loaded, and which the ranks have thereby verified."""
 
 
 class Fetch(Struct, frozen=True, tag=True):
