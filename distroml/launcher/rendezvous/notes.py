@@ -171,7 +171,11 @@ class Trail:
     def keep(self, member: Status, hints: Callable[[], Sequence[Peer]]) -> None:
         if (member.run, member.end) != self._kept:
             self._kept = member.run, member.end
-            text = msgspec.json.encode(LastWords(member.run, hints(), member.end)) + b"\n"
+            successor = member.end.successor if member.end else None
+            words = (
+                LastWords(successor) if successor else LastWords(member.run, hints(), member.end)
+            )
+            text = msgspec.json.encode(words) + b"\n"
             self._memory[: len(text)] = text[:TRAIL_BYTES]
 
     def read(self) -> LastWords:

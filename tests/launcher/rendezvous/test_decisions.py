@@ -50,8 +50,8 @@ def gather(first, *others, seconds=range(4)):
     return first.status.run
 
 
-def observe(member, voters, now, size=None):
-    hosts = "abcde"[: size or len(voters)]
+def observe(member, voters, now, size=None, hosts=None):
+    hosts = hosts or "abcde"[: size or len(voters)]
     census = Census([{"name": name, "status": "ALIVE"} for name in hosts])
     member.observe(voters, Quorum(set(hosts), census), now)
 

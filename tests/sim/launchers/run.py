@@ -112,7 +112,8 @@ class Play:
         hosts = [
             host for host in world.hosts if host.launcher and not host.side and not host.is_paused
         ]
-        if not hosts:
+        # The first hosts of a run may differ in their commands, so only a run that exists tells another job apart.
+        if not hosts or (kind == "other job" and not world.training()):
             return
         victims = draw.sample(hosts, min(len(hosts), draw.choice((1, 1, 1, 2, 3, 5))))
         world.note(f"FAULT {kind}: {[host.name for host in victims]}")
@@ -183,11 +184,9 @@ class Play:
         options, job = self.world.options, self.world.training()[0][0].job
         if self.is_job_known and job.key != self.first_job.key:
             raise Violation("the job began again although a launcher had its state")
-        gains_nothing = self.count == options.fewest and self.struck <= {
-            "outage",
-            "pause",
-            "other job",
-        }
+        # A run that lacks a host gives way if its remaining ones are started with another command.
+        is_harmless = self.struck <= {"outage", "pause"} or self.struck == {"other job"}
+        gains_nothing = self.count == options.fewest and is_harmless
         if gains_nothing and job != self.first_job:
             raise Violation(f"the ranks restarted although nothing could be gained: {job}")
 

@@ -117,7 +117,7 @@ class SlurmTask:
 
     def _launch(self, line: Line, allotment: Allotment, launch: Launch) -> int:
         if allotment.may_lose_host:
-            return outcome.outlast(lambda: launch(line, allotment), line, self._environ)
+            return outcome.outlast(launch, line, allotment, self._environ)
         return launch(line, allotment)
 
     def _with_key(self, line: Line) -> Line:
