@@ -5,7 +5,7 @@
 .DELETE_ON_ERROR:
 .PHONY: always help venv demo docs dashboard dashboard-types check lint check-types check-dashboard sim soak chaos golden fuzz format bench clean
 .PHONY: ci record test test-quick test-integration test-dashboard test-frameworks test-namespaces test-gpus test-slow test-area known-area test-all test-deploy test-chaos
-.PHONY: test-packages build-packages extras cuda deploy-tools network-tools chromium compiler stacks etcd kubernetes-tools container-tools cloud-tools
+.PHONY: test-packages build-packages extras cuda deploy-tools network-tools chromium compiler stacks etcd slurm-tools kubernetes-tools container-tools cloud-tools
 
 # TensorFlow has no build for a later Python, and neither has the pinned torch.
 PYTHON_VERSION := $(shell cat .python-version)
@@ -242,7 +242,7 @@ etcd:
 	$(call apt-install,etcd-server,command -v etcd || [ -d /run/systemd/system ])
 
 # As for nginx: where systemd runs, these would start as services.
-deploy-tools: $(TOOLS_STAMP) $(ECS_STAMP) network-tools kubernetes-tools container-tools cloud-tools ## install the programs that test-deploy runs
+deploy-tools: $(TOOLS_STAMP) $(ECS_STAMP) network-tools slurm-tools kubernetes-tools container-tools cloud-tools ## install the programs that test-deploy runs
 ifeq ($(wildcard /run/systemd/system),)
 	$(call apt-install,shellcheck,command -v shellcheck)
 	$(call apt-install,postgresql,ls /usr/lib/postgresql/*/bin/initdb 2>&1)
@@ -250,8 +250,14 @@ ifeq ($(wildcard /run/systemd/system),)
 	$(call apt-install,rsyslog-elasticsearch,dpkg -s rsyslog-elasticsearch 2>&1)
 	$(call apt-install,openssh-server,test -x /usr/sbin/sshd)
 	$(call apt-install,systemd,command -v systemd-analyze)
-	$(call apt-install,munge slurmctld slurmd slurm-client,test -x /usr/sbin/slurmctld && test -x /usr/sbin/slurmd)
 endif
+
+# Slurm from a newer Debian, which is unpacked but not installed. The release trixie has 24.11, and forky has 26.05.
+SLURM_RELEASE ?= trixie
+slurm-tools: | $(STAMP)
+	$(call apt-install,patchelf,command -v patchelf)
+	@[ -e "$(VENV)/slurm/plugins" ] || $(BIN)/python -m tests.deployments.slurm.unpack $(SLURM_RELEASE) "$(VENV)/slurm" \
+	  || echo "Slurm could not be unpacked: some tests cannot run." >&2
 
 # Debian has no API server of Kubernetes. Without one, the operator is tested against a small stand-in.
 kubernetes-tools: | $(STAMP)

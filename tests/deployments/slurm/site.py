@@ -1,4 +1,7 @@
-"""A Slurm site on this machine: munge, a controller and several slurmd, in namespaces that end with it."""
+"""A Slurm site on this machine: munge, a controller and several slurmd, in namespaces that end with it.
+
+It runs the Slurm that ``unpack.py`` has put into ``SLURM_FOLDER``, or else into the environment's folder ``slurm``.
+"""
 
 import contextlib
 import os
@@ -18,6 +21,7 @@ from tests.deployments.tools import ROOT, program
 
 HOSTS = {f"n{number}": f"10.77.0.{number}" for number in (1, 2, 3, 4)}
 WAIT_LIMIT_S = 400
+SLURM = Path(os.environ.get("SLURM_FOLDER") or Path(sys.prefix, "slurm"))
 UNSHARE = ("unshare", "--net", "--uts", "--pid", "--mount-proc", "--fork", "--kill-child")
 CONFIGURATION = """
 ClusterName=test
@@ -30,9 +34,9 @@ SlurmdSpoolDir={root}/%n
 SlurmdPidFile={root}/%n.pid
 SlurmdLogFile={root}/%n.log
 SlurmdParameters=config_overrides
-PlugStackConfig=/dev/null
 MailProg=/bin/true
-ProctrackType=proctrack/linuxproc
+PluginDir={slurm}/plugins
+ProctrackType=proctrack/{tracking}
 SelectType=select/cons_tres
 SelectTypeParameters=CR_CPU
 GresTypes=gpu
@@ -43,28 +47,40 @@ ReturnToService=2
 {hosts}
 PartitionName=all Nodes=ALL Default=YES
 """
+CGROUPS = "CgroupPlugin=cgroup/v{version}\nCgroupMountpoint={root}/cgroups\nIgnoreSystemd=yes\n"
+MOUNT_CGROUPS = {
+    1: "mkdir cgroups/freezer; mount -t cgroup -o freezer freezer cgroups/freezer",
+    2: "mount -t cgroup2 cgroup2 cgroups",
+}
 
 
 class Site:
-    """Commands run as on its login node, in the directory ``home``."""
+    """Commands run as on its login node, in the directory ``home``.
 
-    def __init__(self, root):
-        for name in ("munged", "slurmctld", "slurmd", "sbatch", "ip", "nsenter", "unshare"):
+    With the ``tracking`` "cgroup", Slurm signals only the first process of a task. With "linuxproc", it signals all.
+    """
+
+    def __init__(self, root, tracking="cgroup"):
+        if not (SLURM / "plugins").exists():
+            pytest.skip("Slurm is not installed; see 'make deploy-tools'")
+        for name in ("ip", "nsenter", "unshare"):
             program(name)
         if subprocess.run([*UNSHARE, "true"], capture_output=True, check=False).returncode:
             pytest.skip("namespaces cannot be made here")
         self.root, self.home = root, root / "my project"
         self.environ = {
-            "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}:/usr/sbin",
+            "PATH": f"{Path(sys.executable).parent}:{SLURM}/bin:{os.environ['PATH']}:/usr/sbin",
             "PYTHONPATH": str(ROOT),
             "HOME": str(root),
             "TMPDIR": str(root),
             "SLURM_CONF": str(root / "slurm.conf"),
         }
-        self._write_files()
+        self._cgroup_version, self._cgroup = _new_cgroup()
+        self._write_files(tracking)
         with (root / "daemons.log").open("w") as log:
             self._unshare = subprocess.Popen(
-                [*UNSHARE, "bash", "-ec", self._boot_script()],
+                [*UNSHARE, "--cgroup", "bash", "-ec", self._boot_script()],
+                preexec_fn=lambda: (self._cgroup / "cgroup.procs").write_text("0"),
                 env=self.environ,
                 cwd=root,
                 stdin=subprocess.PIPE,
@@ -72,15 +88,19 @@ class Site:
                 stderr=log,
             )
 
-    def _write_files(self):
+    def _write_files(self, tracking):
         self.home.mkdir()
+        (self.root / "cgroups").mkdir()
+        cgroups = CGROUPS.format(root=self.root, version=self._cgroup_version)
+        (self.root / "cgroup.conf").write_text(cgroups)
         (self.root / "munge.key").write_bytes(os.urandom(128))
         (self.root / "munge.key").chmod(0o600)
         hosts = "\n".join(
             f"NodeName={host} NodeAddr={address} Port={port} CPUs=8 Gres=gpu:a100:4"
             for port, (host, address) in enumerate(HOSTS.items(), 17001)
         )
-        (self.root / "slurm.conf").write_text(CONFIGURATION.format(root=self.root, hosts=hosts))
+        values = {"root": self.root, "hosts": hosts, "slurm": SLURM, "tracking": tracking}
+        (self.root / "slurm.conf").write_text(CONFIGURATION.format(**values))
         (self.root / "gres.conf").write_text(f"Name=gpu Type=a100 File={self.root}/gpu[0-3]\n")
         for number in range(4):
             os.mknod(self.root / f"gpu{number}", stat.S_IFCHR, os.stat(os.devnull).st_rdev)
@@ -96,12 +116,13 @@ class Site:
         lines = [
             "hostname login; ip link set lo up; mount --bind hosts /etc/hosts",
             "mount -t tmpfs tmpfs /dev/shm",
+            MOUNT_CGROUPS[self._cgroup_version],
             *(f"ip address add {address}/32 dev lo" for address in HOSTS.values()),
             f"munged --force --socket=$PWD/munge.socket {' '.join(munge_files)}",
             "slurmctld -D &",
         ]
         for host in HOSTS:
-            start = f"hostname {host}; mount --bind {host}.boot /proc/sys/kernel/random/boot_id; exec slurmd -D -N {host}"
+            start = f"hostname {host}; mount --bind {host}.boot /proc/sys/kernel/random/boot_id; exec slurmd -D -N {host} -d {SLURM}/bin/slurmstepd"
             lines.append(f"unshare --uts --mount sh -ec {shlex.quote(start)} &")
         return "\n".join([*lines, "touch booted", "cat; exit"])
 
@@ -113,6 +134,8 @@ class Site:
     def close(self):
         """The first process of the namespace ends with its input, and all others with it."""
         self._unshare.communicate(timeout=WAIT_LIMIT_S)
+        for folder, _, _ in os.walk(self._cgroup, topdown=False):
+            os.rmdir(folder)
 
     def run(self, *command, **variables):
         spaces = f"/proc/{self._unshare.pid}/ns"
@@ -194,6 +217,22 @@ class Site:
 
         _kill_at_once(processes)
         self.call("scontrol", "update", f"nodename={host}", "state=down", "reason=lost")
+
+
+def _new_cgroup():
+    """Create a cgroup below this process's own, and return its version and path. The site sees no other.
+
+    Slurm refuses version 2 on a machine that has both.
+    """
+    memberships = Path("/proc/self/cgroup").read_text()
+    for version, controller in ((1, "freezer"), (2, "")):
+        if own := re.search(rf"^\d+:{controller}:/(.*)", memberships, re.MULTILINE):
+            cgroup = Path("/sys/fs/cgroup", controller, own[1], f"slurm-site-{uuid.uuid4().hex}")
+            with contextlib.suppress(OSError):
+                cgroup.mkdir()
+                return version, cgroup
+            break
+    pytest.skip("cgroups cannot be made here")
 
 
 def _kill_at_once(find):

@@ -8,6 +8,7 @@ import subprocess
 
 import pytest
 
+from tests.deployments.slurm.site import SLURM
 from tests.deployments.tools import ROOT, program
 
 pytestmark = pytest.mark.timeout(1500)
@@ -229,7 +230,7 @@ def test_the_task_of_a_host_gets_all_that_the_job_has_there(site, options, expec
 def test_gpus_that_an_overlapping_step_loses_are_got_without_overlap(site):
     wrapper = site.root / "losing/srun"
     wrapper.parent.mkdir()
-    wrapper.write_text(LOSING_SRUN.replace("{srun}", program("srun")))
+    wrapper.write_text(LOSING_SRUN.replace("{srun}", str(SLURM / "bin/srun")))
     wrapper.chmod(0o755)
     said = offers(site, "--gres=gpu:4", PATH=f"{wrapper.parent}:{site.environ['PATH']}")
     assert said.endswith("need --overlap.\n[(4, 1)]\n")

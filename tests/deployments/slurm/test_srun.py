@@ -1,5 +1,6 @@
 """``srun distroml-run`` under a real Slurm, with the batch scripts of the manual."""
 
+import contextlib
 import json
 import os
 import re
@@ -8,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from distroml.launcher.signals import ECHO_S
+from tests.deployments.slurm.site import Site
 from tests.deployments.tools import ROOT
 from tests.launcher.state.conftest import (
     PROGRAM,
@@ -34,6 +37,18 @@ while True:
 dist.destroy_process_group()
 assert not pathlib.Path("fail").exists(), "a bug"
 os.write(1, b"has finished\\n")
+"""
+WARNED = """
+import os, signal, sys, time
+signal.signal(signal.SIGUSR1, lambda *_: os.write(1, b"is warned\\n"))
+signal.signal(signal.SIGUSR2, lambda *_: sys.exit())
+os.write(1, b"is ready\\n")
+time.sleep(1000)
+"""
+CONTAINER = """#!/bin/bash
+# Like a container: Slurm's commands and files are missing, and the home is new.
+home=$(mktemp -d) && mount -t tmpfs tmpfs "$home"
+HOME=$home PATH=${PATH%%:*} SLURM_CONF=/missing exec "$@"
 """
 SHOWN = "RANK LOCAL_RANK WORLD_SIZE TORCHELASTIC_RUN_ID CUDA_VISIBLE_DEVICES SLURM_PROCID SLURM_LOCALID SLURM_NTASKS"
 
@@ -122,6 +137,49 @@ def test_tasks_that_see_only_their_own_gpu_start_their_own_ranks(site):
     assert job.ranks(*names) == ["0 4 0 0", "1 4 0 1", "2 4 0 0", "3 4 0 1"]
 
 
+def test_tasks_with_several_gpus_form_one_run_however_they_are_spread(site):
+    options = "--nodes=2", "--ntasks=3", "--gpus-per-task=2"
+    job = Job(site, "srun distroml-run --no-standby train.py", *options)
+    job.ends()
+    assert job.ranks("RANK", "WORLD_SIZE", "LOCAL_RANK") == [f"{n} 6 {n % 2}" for n in range(6)]
+
+
+def test_the_components_of_a_heterogeneous_job_form_one_run(site):
+    components = "--nodes=1 --gpus-per-node=1 : --nodes=1 --gpus-per-node=1 --cpus-per-task=2"
+    job = Job(site, "srun --het-group=0,1 distroml-run --no-standby train.py", *components.split())
+    site.until("the end", lambda: job.output.count("has finished") == 2, job.id)
+    job.ends()
+    assert job.ranks("RANK", "WORLD_SIZE") == ["0 2", "1 2"]
+
+
+def test_a_first_host_whose_name_only_slurm_knows_is_found(site):
+    hosts = site.root / "hosts"
+    known = hosts.read_text()
+    hosts.write_text(known.replace(" n1\n", " other\n"))
+    try:
+        job = Job(site, "srun distroml-run --no-python true", "--nodelist=n[1-2]", "--nodes=2")
+        job.ends()
+    finally:
+        hosts.write_text(known)
+    assert "--rdzv-endpoint 10.77.0.1:" in job.output
+
+
+@pytest.mark.parametrize("tracking", ["cgroup", "linuxproc"])
+def test_a_warning_reaches_each_rank_once(tmp_path, tracking):
+    with contextlib.closing(Site(tmp_path, tracking)) as site:
+        site.wait_until_up()
+        (site.home / "warned.py").write_text(WARNED)
+        job = Job(site, "srun distroml-run --spares 1 warned.py", "--nodes=2", "--ntasks-per-node=2")  # fmt: skip
+        job.says("this host is a spare")
+        job.says("is ready", times=2)
+        site.call("scancel", "--signal=USR1", job.id)
+        job.says("is warned", times=2)
+        site.call("sleep", 2 * ECHO_S)  # in which a second one would come
+        site.call("scancel", "--signal=USR2", job.id)
+        job.ends()
+        assert (job.output.count("is ready"), job.output.count("is warned")) == (2, 2), job.output
+
+
 def test_a_failure_fails_every_task(site):
     script = "touch fail; srun distroml-run --no-standby --spares 1 train.py"
     job = Job(site, script, "--nodes=2", "--ntasks-per-node=2")
@@ -183,6 +241,21 @@ def test_a_job_requeues_itself_until_the_run_has_finished(site, tmp_path):
     assert results_in(job.output) == undisturbed_results(tmp_path)
 
 
+def test_a_container_without_slurms_commands_or_a_home_is_requeued(site, tmp_path):
+    (site.home / "container").write_text(CONTAINER)
+    script = script_under("Containers").replace("dir state train.py", f"dir contained {PROGRAM} marked")  # fmt: skip
+    pause = "export PAUSE=$((${SLURM_RESTART_COUNT:-0} < 1))"
+    script = re.sub(r"srun( --container\S+)+", f"{pause}\nsrun unshare --mount bash container", script)  # fmt: skip
+    job = Job(site, script, OMP_NUM_THREADS="1")
+    job.says("update 2.")
+    site.call("scancel", "--batch", "--signal=USR1", job.id)
+    job.ends()
+    assert site.field(job.id, "Restarts") == "1"
+    assert updates_in(job.output) == list(range(1, UPDATES + 1)), job.output
+    assert results_in(job.output) == undisturbed_results(tmp_path)
+    assert (site.home / ".distroml-key-0/key").exists()
+
+
 def test_jobs_that_may_not_be_requeued_continue_each_other(site, tmp_path):
     script = script_under("Time limits").replace("train.py", f"{PROGRAM} marked")
     outputs = []
@@ -203,14 +276,15 @@ def test_jobs_that_may_not_be_requeued_continue_each_other(site, tmp_path):
     assert "has finished, so nothing is started" in outputs[2]
 
 
-def test_a_spare_replaces_a_host_that_goes_down_and_the_job_completes(site):
+def test_a_spare_replaces_a_host_that_goes_down_and_no_task_fails(site):
     """This comes last, since the site does not get the host back."""
     job = Job(site, script_under("Spare hosts"), "--nodelist=n[1-3]", holds=True)
     job.says("the run can lose any one host")
     job.says("is {", times=4)
     site.lose("n2")
     job.says("is {", times=8)
-    job.ends()
+    job.ends("FAILED")  # srun counts the host itself as a failure
+    assert "Exited with exit code" not in job.output
     assert job.ranks("RANK", "host", last=4) == ["0 n1", "1 n1", "2 n3", "3 n3"]
     assert "Node failure on n2" in job.output
     assert job.output.count("has finished") == 4
