@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import resource
 import secrets
 import signal
 import time
-from typing import Any
+from typing import Any, Final
 
 from distroml.common.files import write_durably
 from distroml.consensus.transport.frames import Address
@@ -28,7 +29,7 @@ from distroml.launcher.rendezvous.messages import Peer, Run, Status
 from distroml.launcher.rendezvous.notes import Notes
 from distroml.launcher.rendezvous.options import Options, beyond_limits, options_of
 from distroml.launcher.rendezvous.quorum.labels import LABELS_VARIABLE, labels_of, location_in
-from distroml.launcher.rendezvous.transport.calls import StatusExchange
+from distroml.launcher.rendezvous.transport.calls import OTHER_FILES, StatusExchange
 from distroml.launcher.rendezvous.transport.keys import Access, access_of
 from distroml.launcher.rendezvous.transport.pace import Pace
 from distroml.launcher.rendezvous.uniqueness import command_of
@@ -38,6 +39,9 @@ from distroml.model.nodes.locations import NOWHERE, Location
 from distroml.model.nodes.names import private_name
 from distroml.node.config.own_name import host_name
 from distroml.spec.frameworks.torchrun import Line
+
+FILES_PER_HOST: Final = 4
+"""The links between a voter's node and each other node."""
 
 
 def meet(line: Line, host: Host, after: RendezvousRestart | None = None) -> Cluster:
@@ -94,6 +98,8 @@ def meet(line: Line, host: Host, after: RendezvousRestart | None = None) -> Clus
             contextlib.closing(StatusExchange(knowledge, access, contact, say))
         )
         run = _admitted(calls, options)
+        if calls.status.votes and after is None:
+            _warn_of_open_files(run.size)
         if allotment.command and run.command != status.command:
             _await_admissions(calls, options)
             raise OtherCommands
@@ -112,6 +118,19 @@ def meet(line: Line, host: Host, after: RendezvousRestart | None = None) -> Clus
     else:  # all ranks are on this host, and meet as they do without spares
         member.store = one_host.store_address(line)[0], 0
     return member
+
+
+def _warn_of_open_files(hosts: int) -> None:
+    """Say so if this host's node, as a voter, could not link to all hosts."""
+    most, needed = (
+        resource.getrlimit(resource.RLIMIT_NOFILE)[1],
+        FILES_PER_HOST * hosts + OTHER_FILES,
+    )
+    if most != resource.RLIM_INFINITY and most < needed:
+        say(
+            f"{hosts:,} hosts need about {needed:,} open files on each voter, but the hard limit here is {most:,}, "
+            "so some may not join. Raise 'ulimit -Hn' on all hosts"
+        )
 
 
 def _location(host: Host) -> Location:

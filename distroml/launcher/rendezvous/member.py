@@ -112,8 +112,8 @@ class Member(Cluster):
     def submit(self, client: Client, document: dict[str, Any]) -> str:
         """Return the id of the run's job, submitting the job if it does not exist yet.
 
-        Submission waits until the initial hosts are up, or until ``read_timeout`` has passed. Every launcher may submit
-        the job. They share an idempotency key, so only one is created.
+        Submission waits until the initial hosts are up, or until ``read_timeout`` has passed. Every voter may submit
+        the job. They share an idempotency key, so only one is created, but each attempt is an entry that goes to all hosts.
         """
         run = self._run()
         resources = document.get("resources", {}) | {
@@ -130,7 +130,8 @@ class Member(Cluster):
                     return min(jobs, key=lambda job: job["created_at"])["job_id"]
                 up = sum(name <= run.last_name for name in self._alive())
                 what = f"the nodes of all hosts: {up} of {run.hosts} are up"
-                if self._leader and (up >= run.hosts or wait.overdue(what)):
+                is_due = self._leader and (up >= run.hosts or wait.overdue(what))
+                if is_due and self._name in self._voters:
                     spec = document | {"resources": resources}
                     return client.submit(spec, key=run.job_key)["job_id"]
             time.sleep(self._look_s / 4)

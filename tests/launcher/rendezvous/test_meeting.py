@@ -10,7 +10,7 @@ import pytest
 
 from distroml.errors import ConfigError, Unavailable
 from distroml.launcher.cluster import Host, NoRendezvous
-from distroml.launcher.rendezvous import gathering, meet, network
+from distroml.launcher.rendezvous import gathering, meet, meeting, network
 from distroml.launcher.rendezvous.transport import wire
 from distroml.node.config.checked import detector_settings, link_limits
 from distroml.node.config.settings import NodeSettings
@@ -125,3 +125,10 @@ def test_a_single_host_does_without_an_endpoint_that_serves_another_id(join):
 def test_a_run_past_the_limit_is_refused_before_any_wait(join):
     with pytest.raises(ConfigError, match="at most 1,280 hosts"):
         join("--nnodes 1281")
+
+
+def test_a_voter_warns_of_too_few_open_files(join, monkeypatch, capfd):
+    monkeypatch.setattr(meeting.resource, "getrlimit", lambda _: (500, 500))
+    monkeypatch.setattr(meeting.resource, "setrlimit", lambda *_: None)
+    join(ALONE)
+    assert "the hard limit here is 500" in capfd.readouterr().err
