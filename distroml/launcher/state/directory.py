@@ -50,7 +50,8 @@ _NOT_HELD: Final = (
 class StateDirectory:
     """This host's part in keeping a run's state. ``close`` gives up the directory.
 
-    The host of rank 0 decides when a state is due. Every host writes its part of the snapshot that the ranks then take.
+    The host of rank 0 decides when a state is due. Every host writes its part of the snapshot that the ranks then take,
+    and the directory's owner commits and prunes.
 
     Raises:
         Ended: another run uses the directory, or this run has another number of ranks.
@@ -79,8 +80,10 @@ class StateDirectory:
         self._said_step: int | None = None
         origin = Origin(version=__version__, arguments=arguments.of_line(line))
         destination = Destination(folder, lease.number, origin, lease.check)
-        committer = retention.Committer(folder, lease, line.extra.get("keep_every_n_steps"))
-        self._writer = Writer(destination, committer, self._written, timing.others_s(self._grace_s))
+        self._committer = retention.Committer(folder, lease, line.extra.get("keep_every_n_steps"))
+        self._writer = Writer(
+            destination, self._committer, self._written, timing.others_s(self._grace_s)
+        )
         terms = wire.Terms(
             place=folder.place,
             run=lease.number,
@@ -154,6 +157,7 @@ class StateDirectory:
             say("the state may be the cause, so the same command goes back to an older one if there is any, unless you change the code")  # fmt: skip
         elif self._listener.node.ranks and not self._is_refused:
             self._say_what_is_kept()
+        _despite_signals(self._committer.wait)
 
     def close(self) -> None:
         self._is_closing = True
@@ -224,6 +228,7 @@ class StateDirectory:
                 last_s = self._time_of_last_write()
             now_s, interval_s = time.monotonic(), timing.interval_s(self._every_s, self._cost)
             is_due = now_s >= max(began_s, self._written_s) + interval_s
+            is_due &= not self._committer.is_pruning  # or the states could pile up
             is_last = last_s is not None and now_s >= last_s
             return self._is_warned or is_last or (is_due and (self._leads() or self._is_stalled()))
 

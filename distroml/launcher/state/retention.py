@@ -58,6 +58,10 @@ class Committer:
         """Return the ranks that a state lacked when ``commit`` last listed it."""
         return self._listed.missing if self._listed and self._listed.name == name else []
 
+    @property
+    def is_pruning(self) -> bool:
+        return self._pruning is not None and self._pruning.is_alive()
+
     def wait(self) -> None:
         """Block until the pruning has ended."""
         if self._pruning is not None:

@@ -80,9 +80,8 @@ class Writer:
         self._wishes.put(label)
 
     def wait(self) -> None:
-        """Block until everything is written and pruned, or has failed."""
+        """Block until everything is written, or has failed."""
         self._wishes.join()
-        self._committer.wait()
 
     def _work_off(self) -> None:
         while True:

@@ -34,10 +34,13 @@ def test_a_host_writes_the_newest_one_that_becomes_whole(own_ranks, old, new, ke
     node = listener.Node(2, frozenset(own_ranks), [Arena(arena.descriptor) for arena in held])
     lease = Lease(folder.store, "run", print)
     to = Destination(folder, 1, Origin(version="0"))
-    writer = Writer(to, Committer(folder, lease, None), lambda written: None, others_s=0)
+    writer = Writer(
+        to, committer := Committer(folder, lease, None), lambda written: None, others_s=0
+    )
     writer.listener = SimpleNamespace(node=node, resumed=None)
     writer.write()
     writer.wait()
+    committer.wait()
     lease.close()
     for arena in held:
         arena.close()

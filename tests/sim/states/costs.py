@@ -22,6 +22,7 @@ class Cost(NamedTuple):
     """The most of a host that was not the owner."""
     owner: int
     took_s: float
+    """The virtual time until the phase ends, or until its state is recorded as whole."""
     pack_writes: int
     """The most writes of one pack."""
     name_writes: int
@@ -31,7 +32,7 @@ class Cost(NamedTuple):
 def measure(hosts, layout, ranks=8):
     """Return the cost of each phase."""
     costs, shape = {}, (hosts, ranks, hosts if layout == "replicated" else 1, LAYOUTS[layout])
-    with simulated() as world:
+    with simulated(reads_in_a_row=32) as world:
 
         def phase(name, run, work):
             began_s, owners = world.clock.now_s, set()
@@ -47,7 +48,7 @@ def measure(hosts, layout, ranks=8):
                 round(statistics.median(calls.values())),
                 max(calls[host] for host in calls.keys() - owners),
                 max(calls[host] for host in calls.keys() & owners),
-                world.clock.now_s - began_s,
+                writes.get("runs/saved.json", [world.clock.now_s])[0] - began_s,
                 max((len(writes[path]) for path in writes if path.startswith(PACKS)), default=0),
                 max(sum(at <= other < at + 1 for other in times) for times in writes.values() for at in times),
             )  # fmt: skip

@@ -29,10 +29,10 @@ GRACE_S = 30.0
 
 
 @contextlib.contextmanager
-def simulated(seed=0):
+def simulated(seed=0, reads_in_a_row=1):
     """Yield a world in which the product's threads, clocks and store are virtual, and each tensor is about one pack."""
     clock = Clock()
-    world = SimpleNamespace(clock=clock, store=Store(clock), said=[], runs=0)
+    world = SimpleNamespace(clock=clock, store=Store(clock, reads_in_a_row), said=[], runs=0)
     in_turn = contextlib.nullcontext(SimpleNamespace(map=map))
     stand_ins = modules_of(clock) | {
         "say": world.said.append,
@@ -71,7 +71,7 @@ class Host:
         self.counts, self.arena, self.confirmed = Counter(), Arena(), []
         self.frozen_until_s, self.on_call = 0.0, lambda kind, path: None
         self.lease = self.writer = self.refusal = None
-        self.jobs = 0
+        self.jobs = self.unpaid_calls = 0
 
     @property
     def is_lost(self):
@@ -105,9 +105,10 @@ class Host:
             return
         own, state = admitted.directory.folder, held.start.state
         origin = format.Origin(version="0", arguments=arguments.of_line(line))
+        self._committer = retention.Committer(own, held, None)
         self.writer = writer.Writer(
             Destination(own, held.number, origin, held.check),
-            retention.Committer(own, held, None),
+            self._committer,
             lambda written: self.confirmed.append(written.name.step),
             timing.others_s(GRACE_S),
         )
@@ -117,6 +118,7 @@ class Host:
     def save(self):
         self.writer.write()
         self.writer.wait()
+        self._committer.wait()
 
     def stop(self):
         """Do what follows SIGTERM."""
@@ -198,9 +200,8 @@ class Run:
     def _blobs_of(self, rank, step):
         shard = rank % (len(self.hosts) // self._replicas * self.ranks)
         shard *= self._replicas < len(self.hosts)
-        names = [f"frozen {shard}", *(f"{shard} {step} {at}" for at in range(self._tensors))]
-        blobs = [f"outline {rank} {step}".encode(), *(name.encode().ljust(BLOB_BYTES) for name in names)]  # fmt: skip
-        return {hashlib.sha256(blob).digest()[:16]: blob for blob in blobs}
+        outline = f"outline {rank} {step}".encode()
+        return {_digest_of(outline): outline} | _tensors_of(shard, step, self._tensors)
 
     def _part(self, index, step):
         blobs = [self._blobs_of(rank, step) for rank in self._ranks_of(index)]
@@ -208,6 +209,16 @@ class Run:
         shares = plans.share_out(self._ranks_of(index), offers)
         pieces = {key: piece for share in shares for key, piece in share.items()}
         return pieces, {key: blob for own in blobs for key, blob in own.items()}
+
+
+def _digest_of(blob):
+    return hashlib.sha256(blob).digest()[:16]
+
+
+@functools.lru_cache(8)
+def _tensors_of(shard, step, count):
+    names = [f"frozen {shard}", *(f"{shard} {step} {at}" for at in range(count))]
+    return {_digest_of(blob): blob for blob in (name.encode().ljust(BLOB_BYTES) for name in names)}
 
 
 @functools.cache

@@ -12,10 +12,14 @@ CALL_S, PACK_S = 0.001, 0.1
 
 
 class Store:
-    """The files, and the calls of whichever host is running. Those of the test itself are free."""
+    """The files, and the calls of whichever host is running. Those of the test itself are free.
 
-    def __init__(self, clock):
-        self._clock, self._tree = clock, {}
+    Args:
+        reads_in_a_row: how many calls that change nothing may pass before other threads run. More are faster to simulate.
+    """
+
+    def __init__(self, clock, reads_in_a_row):
+        self._clock, self._tree, self._reads_in_a_row = clock, {}, reads_in_a_row
         self.writes = defaultdict(list)
         """The times at which each path was written, or an attempt failed."""
         self.probes = 0
@@ -68,7 +72,10 @@ class Store:
         if (host := self._clock.task.host) is None:
             return Counter()
         host.on_call(kind, path)
-        self._clock.sleep(PACK_S if kind == "write" and path.startswith(PACKS) else CALL_S)
+        host.unpaid_calls += 1
+        if kind in ("write", "delete") or host.unpaid_calls >= self._reads_in_a_row:
+            calls_s, host.unpaid_calls = host.unpaid_calls * CALL_S, 0
+            self._clock.sleep(calls_s + PACK_S * (kind == "write" and path.startswith(PACKS)))
         host.counts["calls"] += 1
         return host.counts
 

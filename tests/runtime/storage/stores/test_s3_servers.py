@@ -15,7 +15,9 @@ import pytest
 from distroml.errors import StoreError
 from distroml.model.reports import ShardFact
 from distroml.runtime.checkpoint.format.shard_check import damage
+from distroml.runtime.checkpoint.kept.folder import StateFolder
 from distroml.runtime.storage.stores import retrying
+from distroml.runtime.storage.stores.interface import PROBE
 from distroml.runtime.storage.stores.s3 import client as s3_client
 from distroml.runtime.storage.stores.s3.store import S3Store
 from distroml.spec.store_urls import StoreSettings, parse_store
@@ -181,6 +183,19 @@ def test_after_a_conflict_the_parts_are_sent_anew(
     assert is_whole(store, fact)
     assert len([one for one in proxy.seen if begins_a_shard(one)]) == 2
     assert len([one for one in proxy.seen if completes_a_shard(one)]) == 2
+
+
+def test_a_states_file_is_uploaded_anew_after_a_conflict_by_a_host_that_never_probes(
+    store: S3Store, proxy: FaultProxy, small_parts: int
+) -> None:
+    folder, data = StateFolder("unused"), os.urandom(small_parts + 1000)
+    findings, folder.store = store.findings(), (other := s3_store(proxy.url))
+    other.adopt(findings)
+    proxy.forget()
+    proxy.faults.append(Fault(completes, 1, answer=(409, "ConditionalRequestConflict")))
+    folder.create({"pack": [data]}, lambda: None)
+    assert other.read("pack") == data
+    assert not any(asked.named(PROBE) for asked in proxy.seen)
 
 
 # --- deleting ------------------------------------------------------------------------------------------------------
