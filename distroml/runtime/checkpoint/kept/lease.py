@@ -210,7 +210,7 @@ class Lease:
 
     def _join(self) -> None:
         """Learn the run's number from its owner, or take one as the owner."""
-        began_s = time.monotonic()
+        began_s, has_said = time.monotonic(), False
         self.ownership.start()
         while not self._adopt(last_number(self._store)):
             present = self.ownership.present()
@@ -219,8 +219,12 @@ class Lease:
                 raise Conflict(reason) if code is None else Refused(code, reason)
             if self.ownership.is_owner or (present is None and self.ownership.take_if_vacant()):
                 self._take_for_all()
-            else:
-                time.sleep(ownership.poll_s(self._hosts.most, time.monotonic() - began_s))
+                continue
+            waited_s = time.monotonic() - began_s
+            if present and present.beat and waited_s > 2 * EXPIRY_S and not has_said:
+                has_said = True
+                self._say(f"waiting for {present.beat.host}, which prepares --state-dir for all hosts")  # fmt: skip
+            time.sleep(ownership.poll_s(self._hosts.most, waited_s))
 
     def _adopt(self, number: int) -> bool:
         """Return whether a number is this run's, and go by its file if so."""
