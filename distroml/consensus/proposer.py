@@ -18,6 +18,8 @@ from typing import Protocol
 
 from distroml.common.backoff import Backoff
 from distroml.common.host.disk.reserve import Reserve
+from distroml.common.lru import put_newest
+from distroml.consensus.raft.types import FEW_LEARNERS
 from distroml.consensus.transport.peers import Channel
 from distroml.errors import (
     UNDECODABLE,
@@ -38,6 +40,7 @@ from distroml.model.commands import (
     encode_entry,
 )
 from distroml.model.commands.checkpoints import ImportCheckpoints
+from distroml.model.commands.gpus import RegisterGpus
 from distroml.model.commands.housekeeping import LabelJob
 from distroml.model.commands.jobs import SubmitJob
 from distroml.model.commands.projects import ChangeProject, CreateProject
@@ -60,6 +63,14 @@ leader change, which triggers a resend, or through an abandoned leadership trans
 """
 RETRY_TOGETHER_S = 0.01
 """The window within which retries are batched, since finding due entries scans all of them."""
+JOINING_S = 20.0
+"""How long the leader drops the retries of a registration that it has appended, while many nodes join.
+
+They learn the outcome late, since each must first be sent the registrations of all others. Retries would lengthen that.
+"""
+JOINING_TIMEOUT_S = 30.0
+"""How long a registration is resent before a new one is made, which every node would have to apply too."""
+MAX_JOINING = 8192
 _CAN_WAIT = (SubmitJob, LabelJob, ImportCheckpoints, CreateProject, ChangeProject)
 """Bulk writes that are refused when the disk is full, to leave room for writes that free space."""
 
@@ -139,6 +150,8 @@ class Proposer:
         """The pending proposals by sequence number, oldest first."""
         self._writes_waiting = 0
         self._timer: asyncio.TimerHandle | None = None
+        self._joining: dict[tuple[int, str, int, int], float] = {}
+        """When each recent registration was appended, by term, proposer, incarnation and sequence; oldest first."""
         self.registered = False
         """Set by the node once the cluster knows its incarnation."""
         self.forwarded_dropped = 0
@@ -226,8 +239,23 @@ class Proposer:
             return
         known = self._level()
         early = levels.refusal(known, entry.command) is not None
+        key, now_s = (
+            (self._raft.term, entry.proposer, entry.incarnation, entry.sequence),
+            self._clock(),
+        )
+        if self._is_joining(key, now_s):
+            return
         if early or not self._append(encode_entry(entry, known)):
             self.forwarded_dropped += 1
+        elif isinstance(entry.command, RegisterNode | RegisterGpus):
+            put_newest(self._joining, key, now_s, MAX_JOINING)
+
+    def _is_joining(self, key: tuple[int, str, int, int], now_s: float) -> bool:
+        """Return whether an entry is one of many registrations that were appended within ``JOINING_S``."""
+        joining = self._joining
+        while joining and abs(now_s - joining[oldest := next(iter(joining))]) >= JOINING_S:
+            del joining[oldest]
+        return key in joining and len(joining) > 2 * FEW_LEARNERS
 
     def _encode(self, sequence: int, command: AnyCommand) -> bytes:
         settled = next(iter(self._waiting), sequence)  # the lowest: sequences only grow

@@ -7,7 +7,7 @@ import contextlib
 import logging
 import os
 
-from distroml.consensus.proposer import Proposer
+from distroml.consensus.proposer import JOINING_TIMEOUT_S, Proposer
 from distroml.consensus.raft.driver import RaftNode
 from distroml.consensus.raft.types import NotLeader, Overloaded
 from distroml.consensus.replica import Replica
@@ -90,7 +90,7 @@ class Registration:
         while not self.done:
             try:
                 fresh = fresh or await self._is_fresh()
-                outcome = await self._proposer.propose(command, REGISTER_TIMEOUT_S)
+                outcome = await self._proposer.propose(command, JOINING_TIMEOUT_S)
             except (Unavailable, TooManyRequests, NotLeader, Overloaded, TimeoutError) as error:
                 if str(error) != last_error:
                     last_error = str(error)

@@ -353,6 +353,20 @@ class TestForwarded:
         assert world.raft.taken == []
         assert (world.proposer.forwarded_unreadable, world.proposer.forwarded_dropped) == (1, 0)
 
+    @pytest.mark.parametrize(("nodes", "copies"), [(3, 2), (100, 1)])
+    def test_retries_of_registrations_are_dropped_while_many_join(
+        self, world: World, nodes: int, copies: int
+    ) -> None:
+        entries = [
+            encode_entry(Entry(f"n{at}", 1, 1, 0, 1.5, node(f"n{at}"))) for at in range(nodes)
+        ]
+        for entry in entries * 2:
+            world.proposer.on_forwarded("b", entry)
+        assert world.raft.taken == entries * copies
+        world.lead("a")
+        world.proposer.on_forwarded("b", entries[0])
+        assert world.raft.taken[-1] == entries[0], "a new term may have lost it"
+
     def test_what_the_leader_skips_does_not_get_into_the_log(self, world: World) -> None:
         newer = msgspec.msgpack.decode(self.entry)
         (newer[-1] if isinstance(newer, list) else newer["command"])["unheard_of"] = [[[]]]

@@ -119,6 +119,7 @@ class RaftNode:
         self._role_handlers: list[Callable[[RaftStatus], None]] = []
         self._handover = LeaderTransfer(self, links, self._post)
         self._published: tuple[object, ...] = ()
+        self._compressed: tuple[Message, bytes] | None = None
         self._awaits = ""
         self._failure = ""
         self.notes: list[str] = []
@@ -445,12 +446,17 @@ class RaftNode:
         for peer, message in messages:
             body = encoded.get(id(message))
             if body is None:
-                body = encode(message)
-                is_for_many = type(message) is Append and message.pause_ms
-                if is_for_many and self._links.level >= Feature.COMPRESSED_MESSAGES:
-                    body = compression.compressed(body)
-                encoded[id(message)] = body
+                body = encoded[id(message)] = self._encoded(message)
             self._links.send(peer, Channel.RAFT, body)
+
+    def _encoded(self, message: Message) -> bytes:
+        """Encode a message. Entries for many learners are compressed once, although their round takes many turns."""
+        is_for_many = type(message) is Append and message.pause_ms and message.entries
+        if not is_for_many or self._links.level < Feature.COMPRESSED_MESSAGES:
+            return encode(message)
+        if self._compressed is None or self._compressed[0] != message:
+            self._compressed = message, compression.compressed(encode(message))
+        return self._compressed[1]
 
     def _schedule(self, turn: Turn) -> None:
         if turn.again or self._inbox or self._submissions:

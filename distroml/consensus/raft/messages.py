@@ -79,7 +79,7 @@ class Append(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, t
     held: dict[str, Number] | None = None
     """The highest committed index that each voter has held; sent only periodically (`rollbacks`)."""
     pause_ms: Number = 0
-    """The extra delay that a learner should allow for its next heartbeat (`learner_rounds`)."""
+    """The extra delay that the recipient should allow for its next heartbeat (`learner_rounds`)."""
 
 
 class AppendReply(msgspec.Struct, frozen=True, array_like=True, tag=6):

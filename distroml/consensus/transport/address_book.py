@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 
 from distroml.consensus.raft.membership import FOUNDERS, Membership, Voter
@@ -22,18 +23,31 @@ class AddressBook:
         self.own: Membership | None = FOUNDERS
         """The newest membership in the local log; None while the log is blank."""
         self.heard: dict[str, Membership] = {}
-        """The membership that each peer last announced."""
+        """The membership that each peer last announced. Only ``note`` and ``forget`` change it."""
+        self._announced: Counter[Membership] = Counter()
+        """The values of ``heard``, which are few even among a thousand peers."""
+
+    def note(self, peer: str, membership: Membership) -> None:
+        """Record the membership that a peer announces."""
+        self.forget(peer)
+        self.heard[peer] = membership
+        self._announced[membership] += 1
+
+    def forget(self, peer: str) -> None:
+        """Drop what a peer has announced."""
+        if (membership := self.heard.pop(peer, None)) is not None:
+            self._announced -= Counter([membership])
 
     @property
     def timeline(self) -> int:
         """This node's cluster timeline; with a blank log, the latest one that a peer has announced."""
         if self.own is not None:
             return self.own.timeline
-        return max((membership.timeline for membership in self.heard.values()), default=0)
+        return max((membership.timeline for membership in self._announced), default=0)
 
     @property
     def newest(self) -> Membership:
-        return max((self.own or FOUNDERS, *self.heard.values()), key=Membership.order)
+        return max((self.own or FOUNDERS, *self._announced), key=Membership.order)
 
     def address_for(self, peer: str) -> Address | None:
         """Return the address that this node announces to `peer`, or None if it needs none.

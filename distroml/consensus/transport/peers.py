@@ -247,17 +247,27 @@ class PeerLinks:
         """Record an authenticated peer's membership. Return False if its cluster timeline differs."""
         book = self._book
         if membership is None:
-            book.heard.pop(peer, None)
+            book.forget(peer)
             return True
         for handler in self._membership_handlers:
             handler(peer, membership)
         if membership.timeline != book.timeline and book.own is not None:
             return False
-        before, book.heard[peer] = book.heard.get(peer, FOUNDERS), membership
-        if membership != before or membership.timeline != book.timeline:
+        is_news = membership != book.heard.get(peer, FOUNDERS) and not self._only_agrees(
+            peer, membership
+        )
+        book.note(peer, membership)
+        if is_news or membership.timeline != book.timeline:
             self._drop_other_timelines()
             self._update_peers()
         return peer in book.heard
+
+    def _only_agrees(self, peer: str, membership: Membership) -> bool:
+        """Return whether a learner announces the changed membership that this node has too.
+
+        Each learner does after a change of voters, so the peers are then updated only by ``_watch``.
+        """
+        return peer in self.learners and bool(membership.voters) and membership == self.membership
 
     def _notify_membership(self, outbound: Outbound) -> None:
         if outbound.version >= 4:
@@ -266,7 +276,7 @@ class PeerLinks:
     def _drop_other_timelines(self) -> None:
         timeline, heard = self._book.timeline, self._book.heard
         for peer in [peer for peer, membership in heard.items() if membership.timeline != timeline]:
-            del heard[peer]
+            self._book.forget(peer)
             for table in (self._inbound, self._outbound):
                 for connection in filter(None, (table.get((peer, lane)) for lane in Lane)):
                     connection.abort()
@@ -299,7 +309,7 @@ class PeerLinks:
                 inbound.abort()
         self._warned = {key: warning for key, warning in self._warned.items() if key[1] != peer}
         self._known_levels.pop(peer, None)
-        self._book.heard.pop(peer, None)
+        self._book.forget(peer)
         del self.peers[peer]
 
     # ------------------------------------------------------------------ dialing
@@ -395,7 +405,8 @@ class PeerLinks:
     def _refusal(self, hello: Hello) -> str | None:
         peer_membership = hello.membership or FOUNDERS
         has_changed = bool(peer_membership.voters or self._book.newest.voters)
-        lasting = {peer for peer in self.peers if peer not in self.learners}
+        is_lasting = hello.name in self.peers and hello.name not in self.learners
+        lasting = {hello.name} if is_lasting else set()
         if has_changed and hello.learner_at:
             # The flags no longer determine roles: any node that announces an address may join, unless its name is in
             # use.
@@ -461,7 +472,8 @@ class PeerLinks:
         self._drop_links_to_older_process(connection.peer, hello.incarnation)
         for lane in Lane:
             self._nudges[connection.peer, lane].set()
-        if hello.membership and hello.membership.voters:
+        membership = hello.membership or FOUNDERS
+        if membership.voters and not self._only_agrees(hello.name, membership):
             self._update_peers()
         self._refresh(connection.peer)
 

@@ -10,7 +10,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from distroml.consensus.proposer import Proposer
+from distroml.consensus.proposer import JOINING_TIMEOUT_S, Proposer
 from distroml.consensus.state import ClusterState
 from distroml.errors import DistroMLError
 from distroml.model.commands.gpus import RegisterGpus
@@ -103,7 +103,7 @@ class NodeGpus:
 
     async def _propose(self, command: RegisterGpus) -> None:
         try:
-            await self._proposer.propose(command)
+            await self._proposer.propose(command, JOINING_TIMEOUT_S)
         except DistroMLError as error:
             _log.info("the GPUs are not registered yet: %s", error)
 

@@ -8,8 +8,10 @@ neither. A process cannot change its GPU, so it only takes a rank assigned to th
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
+from typing import ClassVar
 
 from msgspec import Struct
 
@@ -119,6 +121,26 @@ class Duties(Struct, frozen=True, kw_only=True):
     """Workers that are no longer needed. They are killed, and forgotten after they exit."""
 
 
+class _Seating:
+    """The members of a generation by rank and by node."""
+
+    _last: ClassVar[_Seating | None] = None
+
+    def __init__(self, members: tuple[Member, ...]) -> None:
+        self._members = members
+        self.by_rank = {member.rank: member for member in members}
+        self.nodes = tuple(member.node for member in members)
+        self.counts = Counter(self.nodes)
+        """The number of ranks on each node, in the order of their ranks."""
+
+    @classmethod
+    def of(cls, members: tuple[Member, ...]) -> _Seating:
+        """Return the seating of ``members``. The last one is kept, since each local rank asks in each pass."""
+        if cls._last is None or cls._last._members is not members:
+            cls._last = cls(members)
+        return cls._last
+
+
 def duties(
     state: ClusterState, node: str, incarnation: int, processes: Mapping[str, Sequence[Process]]
 ) -> dict[str, Duties]:
@@ -190,13 +212,14 @@ def next_join(job: Job, rank: int, process: Process | None = None) -> Join:
     """
     generation = job.generation
     members = generation.members if generation else ()
-    member = next((peer for peer in members if peer.rank == rank), None)
+    seating = _Seating.of(members)
+    member = seating.by_rank.get(rank)
     if generation is None or member is None:
         raise ValueError(f"job '{job.job_id}' has no rank {rank}")
     outgoing = job.outgoing.number if job.outgoing else None
     trains_on = process is not None and process.joined == outgoing and process.phase in _AT_WORK
     source = job.source_of(generation)
-    nodes = list(dict.fromkeys(peer.node for peer in members)) if job.spec.script else []
+    nodes = list(seating.counts) if job.spec.script else []
     return Join(
         generation=generation.number,
         rank=rank,
@@ -206,10 +229,10 @@ def next_join(job: Job, rank: int, process: Process | None = None) -> Join:
         weights_only=generation.from_initial and job.takes_weights_only,
         resume_step=generation.resume_step,
         at_boundary=generation.planned and trains_on,
-        local_world_size=sum(peer.node == member.node for peer in members) if nodes else 1,
+        local_world_size=seating.counts[member.node] if nodes else 1,
         node_rank=nodes.index(member.node) if nodes else 0,
         node_count=len(nodes) or 1,
-        nodes=tuple(peer.node for peer in members),
+        nodes=seating.nodes,
         owners=generation.owners,
         locations=generation.locations,
         health=generation.health,

@@ -190,7 +190,7 @@ def test_a_late_start_names_the_ranks_and_what_they_do() -> None:
     failed = only(scene.turn(after_s=120.0), c.FailGeneration)
     assert failed.reason == (
         "generation 1: not all workers train after 120 s: "
-        "rank 1 on node b is CONNECTING, rank 2 on node b is unknown"
+        "rank 2 on node b is unknown, rank 1 on node b is CONNECTING"
     )
     assert failed.cause.kind is FailureKind.START_TIMEOUT
     assert (failed.cause.rank, failed.cause.node) == (2, "b"), (

@@ -39,7 +39,7 @@ class Following(Rollbacks):
         self.leader_node = node
         self.pre_vote_term = None
         self.heard_leader_at = self.now
-        self.election_deadline = self.now + self.election_timeout_s()
+        self.election_deadline = self.now + self.election_timeout_s() + self.leader_pause_s
 
     def reply_to_heartbeat(self, node: Any, message: Append) -> AppendReply | None:
         """Handle an append that carries nothing new and return the reply; return None for any other."""
@@ -57,8 +57,8 @@ class Following(Rollbacks):
         )
         if not nothing_new:
             return None
-        self._follow(node, message.term)
         self.leader_pause_s = message.pause_ms / 1000
+        self._follow(node, message.term)
         return AppendReply(message.term, True, message.prev_index + 1, self.unproven)
 
     def on_append(self, node: Any, message: Append) -> None:
@@ -70,8 +70,8 @@ class Following(Rollbacks):
             return
         if message.held:
             self.check_held(node, message.held.get(self.name, 0))
-        self._follow(node, message.term)
         self.leader_pause_s = message.pause_ms / 1000
+        self._follow(node, message.term)
         self.check_agreement(node, message)
         log, anchor, special = self.log, self.log.anchor_index, self.log.special
         entries = message.entries

@@ -101,7 +101,11 @@ class Replication(Rollbacks):
 
     @property
     def learner_pause_s(self) -> float:
-        """The extra time that a learner may go without a message, compared with a voter."""
+        """The extra time that a node may go without a message.
+
+        A learner's heartbeats are that rare. Voters allow it too, because the leader's other work grows with the learners,
+        and holds up its event loop.
+        """
         return heartbeat_pause_s(len(self.learners)) if self.has_many_learners else 0.0
 
     def send_soon(self, node: Any) -> None:
@@ -151,7 +155,6 @@ class Replication(Rollbacks):
 
     def _send_round(self, due: bool) -> None:
         rounds, learners = self.rounds, self.learners
-        self.appends.clear()  # the appends cached for voters have no pause_ms
         rounds.begin_turn(self.now, len(learners))
         sizes: dict[int, int] = {}
         while (name := rounds.next()) is not None:
@@ -218,7 +221,7 @@ class Replication(Rollbacks):
             previous_term = self.log.term_at(first - 1)
             assert previous_term is not None, "next_index is above the anchor"
             append = Append(self.term, first - 1, previous_term, self.commit_index, entries)
-            if self.has_many_learners and node.id in self.learners:
+            if self.has_many_learners:
                 append = replace(append, pause_ms=round(1000 * self.learner_pause_s))
             self.appends[first, limit] = append
         progress.sent_commit = self.commit_index

@@ -6,6 +6,7 @@ alarm costs a probe, but a missed fault leaves a broken GPU in use.
 
 from __future__ import annotations
 
+import functools
 import re
 from typing import Final
 
@@ -59,8 +60,11 @@ TIMED_OUT: Final = re.compile(
 )
 """The errors with which Gloo, NCCL's watchdog and torch's store give up waiting for other ranks."""
 MAX_CHARACTERS: Final = 200
+MAX_REMEMBERED: Final = 8192
+"""The texts whose results are kept. The leader reads the errors of all ranks in each turn, until it has decided."""
 
 
+@functools.lru_cache(MAX_REMEMBERED)
 def device_error_in(text: str) -> str | None:
     """Return the first line of ``text`` that suggests a GPU fault, or None.
 
@@ -70,6 +74,7 @@ def device_error_in(text: str) -> str | None:
     return _first_line(_OF_THE_DEVICE, text)
 
 
+@functools.lru_cache(MAX_REMEMBERED)
 def network_error_in(text: str) -> str | None:
     """Return the first line of ``text`` that shows a failed connection or collective, or None.
 

@@ -6,6 +6,7 @@ within milliseconds. Such secondary errors are called *echoes*; the cause is the
 
 from __future__ import annotations
 
+import functools
 import re
 import signal
 from collections.abc import Iterator, Mapping, Sequence
@@ -193,7 +194,7 @@ def gather(
 _STARTING = (WorkerPhase.SPAWNING, WorkerPhase.CONNECTING, WorkerPhase.RESTORING)
 
 
-class _Scene(Struct, frozen=True):
+class _Scene(Struct, dict=True):
     """The inputs shared by the functions that collect evidence about one generation."""
 
     job: Job
@@ -203,6 +204,10 @@ class _Scene(Struct, frozen=True):
     settings: ReconcilerSettings
     wall_s: float
     may_move: bool
+
+    @functools.cached_property
+    def trains_on(self) -> bool:
+        return _trains_on(self)
 
 
 def _evidence_for_rank(scene: _Scene, member: Member, fact: WorkerFact | None) -> Evidence | None:
@@ -220,7 +225,7 @@ def _evidence_for_rank(scene: _Scene, member: Member, fact: WorkerFact | None) -
             return _classified(scene.job, _of_worker(member, fact))
     elif scene.may_move:
         node_gone = scene.survey.gone(member, may_move=True, starting=starting)
-    if node_gone is not None and node_gone.kind is FailureKind.NODE_LOST and _trains_on(scene):
+    if node_gone is not None and node_gone.kind is FailureKind.NODE_LOST and scene.trains_on:
         return None
     if node_gone is None and fact is None:
         node_gone = _lack_of_torch(scene, member)

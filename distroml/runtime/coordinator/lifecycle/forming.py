@@ -7,6 +7,8 @@ newest checkpoint, for whose commit a recovery waits a moment.
 
 from __future__ import annotations
 
+from collections import Counter
+
 from msgspec.structs import replace
 
 from distroml.common.text.shortening import shortened
@@ -332,17 +334,15 @@ def _steps_kept(turn: Turn, job: Job, placement: Placement) -> int | None:
 
     If only some of a node's survivors stay, its agent chooses which.
     """
-    survivors: _Left = ()
+    joining = set(placement.joining)
+    staying = Counter(member.node for member in placement.members if member.rank not in joining)
     processes = _survivors_and_spares(job, turn.facts, turn.survey)
-    staying = [member.node for member in placement.members if member.rank not in placement.joining]
-    for node in set(staying):
-        here = [
-            survivor
-            for survivor in processes
-            if survivor[0].node == node and survivor[1].generation > 0
-        ]
-        here.sort(key=lambda survivor: _survivors_step((survivor,)) or 0)
-        survivors += tuple(here[: staying.count(node)])
+    kept = []
+    for member, fact in sorted(processes, key=lambda survivor: _survivors_step((survivor,)) or 0):
+        if fact.generation > 0 and staying[member.node] > 0:
+            staying[member.node] -= 1
+            kept.append((member, fact))
+    survivors = tuple(kept)
     return _survivors_step(survivors) if _have_all_pieces(job, survivors) else None
 
 

@@ -133,7 +133,7 @@ class ReportRelay:
             self.take_voter(report)
             return
         now_s, bare = self._monotonic(), report
-        if any(fact.rendezvous for fact in report.workers):
+        if any(map(_has_passing_keys, report.workers)):
             bare = replace(report, workers=tuple(map(_without_keys, report.workers)))
             body = msgspec.msgpack.encode(bare)
         self._keep(report, body)
@@ -298,6 +298,11 @@ class ReportRelay:
 def _under_notice(report: NodeReport) -> dict[int, WorkerFact]:
     """Return a report's workers by index if the node has a termination notice; otherwise nothing."""
     return {} if report.notice_s is None else dict(enumerate(report.workers))
+
+
+def _has_passing_keys(fact: WorkerFact) -> bool:
+    """Return whether a worker has keys that are worth removing from its report. A script's one small key stays for good."""
+    return len(fact.rendezvous) > (fact.script is not None)
 
 
 def _without_keys(fact: WorkerFact) -> WorkerFact:

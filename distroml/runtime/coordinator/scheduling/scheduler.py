@@ -228,8 +228,11 @@ class _Pass:
             for name, line in lines.items()
         }
         self._shares = fair_shares(self._capacities.whole.slots, tenants, possible)
-        known = (host for host in self._left.values() if host.gpus and not host.closed)
-        self._gpus = sum(host.with_gpus(GpuNeed()).slots for host in known)
+        self._gpus = sum(
+            min(host.slots, len(host.gpus.suitable(GpuNeed())))
+            for host in self._left.values()
+            if host.gpus and not host.closed
+        )
         self._gpu_shares = fair_gpu_shares(self._gpus, tenants, possible) if self._gpus else {}
         self._contested = len(lines) > 1
         self._unserved = {request.job_id for line in possible.values() for request in line}

@@ -86,6 +86,16 @@ def test_few_learners_are_sent_each_entry_with_the_voters():
     assert not any(append.pause_ms for _, append in early)
 
 
+def test_voters_wait_longer_for_a_leader_that_has_many_learners():
+    crowd = Crowd(300)
+    crowd.run(0.2)
+    append = dict(crowd.leader.submit(b"new").early)["b"]
+    voter = Lone()
+    voter.turn(lambda: voter.core.receive("b", append))
+    assert voter.raft.election_deadline - voter.now >= voter.settings.election_min_s + 0.3 - 1e-9
+    assert append.pause_ms == 300
+
+
 def test_a_commit_reaches_many_learners_without_a_pause_and_in_one_message_each():
     crowd = Crowd(300)
     crowd.run(1.0)
