@@ -38,7 +38,7 @@ class Registering:
             proposer=self,
         )
 
-    async def propose(self, command: c.AnyCommand) -> c.Outcome:
+    async def propose(self, command: c.AnyCommand, timeout_s: float) -> c.Outcome:
         if self.refusals:
             self.refusals -= 1
             raise Unavailable("no leader")

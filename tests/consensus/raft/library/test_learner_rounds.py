@@ -91,7 +91,7 @@ def test_voters_wait_longer_for_a_leader_that_has_many_learners():
     crowd.run(0.2)
     append = dict(crowd.leader.submit(b"new").early)["b"]
     voter = Lone()
-    voter.turn(lambda: voter.core.receive("b", append))
+    voter.feed("b", append)
     assert voter.raft.election_deadline - voter.now >= voter.settings.election_min_s + 0.3 - 1e-9
     assert append.pause_ms == 300
 
