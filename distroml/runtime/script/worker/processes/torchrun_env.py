@@ -26,6 +26,8 @@ from distroml.runtime.script.inside.injected.line import (
 )
 from distroml.spec.gpus import VISIBLE_GPUS
 
+MAX_LISTED_RANKS: Final = 1024
+"""The most ranks whose addresses Keras and TensorFlow are told. Linux starts no program with a variable above 128 KiB."""
 LATE: Final = (
     "MASTER_ADDR",
     "MASTER_PORT",
@@ -154,10 +156,12 @@ def of_generation(join: Join, store: str, places: Sequence[str]) -> dict[str, st
         "DISTROML_STORE": store,
         "TORCHELASTIC_RESTART_COUNT": str(join.generation - 1),
         "JAX_COORDINATOR_ADDRESS": places[0],
-        "KERAS_DISTRIBUTION_JOB_ADDRESSES": ",".join(places),
     }
     if not store:
         variables["TORCHELASTIC_USE_AGENT_STORE"] = "False"
+    if len(places) > MAX_LISTED_RANKS:
+        return variables
+    variables["KERAS_DISTRIBUTION_JOB_ADDRESSES"] = ",".join(places)
     if len(places) > 1:
         variables["TF_CONFIG"] = json.dumps({"cluster": {"worker": list(places)}, "task": task})
     return variables

@@ -27,6 +27,7 @@ from distroml.runtime.script.worker.processes.store.wire import (
     integer,
     string,
 )
+from distroml.spec import MAX_SCRIPT_RANKS
 
 HOST = "127.0.0.1"
 TIMEOUT = timedelta(seconds=30)
@@ -191,6 +192,12 @@ def test_without_the_workers_store_rank_0_can_host_one_at_its_own_port() -> None
         assert told["TORCHELASTIC_USE_AGENT_STORE"] == "False"
         store = TCPStore(told["MASTER_ADDR"], int(told["MASTER_PORT"]), 1, True, TIMEOUT)
         assert store.add("k", 1) == 1
+
+
+def test_a_script_can_be_started_with_the_variables_of_the_largest_generation() -> None:
+    join = Join(generation=1, rank=0, local_rank=0, world_size=MAX_SCRIPT_RANKS, checkpoint=None)
+    told = torchrun_env.of_generation(join, "", ["10.100.100.100:40000"] * MAX_SCRIPT_RANKS)
+    assert max(map(len, told.values())) < 128 * 1024, "Linux starts no program with a longer one"
 
 
 def test_a_chosen_port_that_is_taken_is_replaced(server: StoreServer) -> None:
