@@ -379,8 +379,10 @@ class Member(Cluster):
             self._working and not workers
         )
         is_patient = ranks_wait and not (are_gone or self._is_suspended)
-        after_join_timeout = self._for_hosts.overdue(what, quietly=is_patient)
-        after_outage = self._for_outage.overdue(what, quietly=not is_patient)
+        # With enough other hosts, the coordinator is about to go on without the silent ones.
+        is_passing = len(alive) >= self._options.fewest and self._may_restart()
+        after_join_timeout = self._for_hosts.overdue(what, quietly=is_patient or is_passing)
+        after_outage = self._for_outage.overdue(what, quietly=is_passing or not is_patient)
         return after_outage if is_patient else after_join_timeout
 
     def _wait_for_node(self, *, lacks_founder: bool) -> None:
