@@ -53,12 +53,12 @@ from distroml.node.features.isolation import isolate
 from distroml.node.features.tracking import tracking_sources
 from distroml.node.notices.service import Notices
 from distroml.node.registration import Registration, Reincarnate
-from distroml.node.report_demand import ReportDemand
-from distroml.node.report_intake import ReportIntake
 from distroml.node.services.api import NodeServices
 from distroml.node.services.checkpoint_files import CheckpointFiles
 from distroml.node.services.datasets import NodeDatasets
 from distroml.node.services.parts import Parts
+from distroml.node.services.report_demand import ReportDemand
+from distroml.node.services.report_intake import ReportIntake
 from distroml.runtime.accelerators.discovery import GpuDiscovery
 from distroml.runtime.accelerators.health.service import GpuHealth
 from distroml.runtime.agent.assignment import SupervisorSettings

@@ -13,9 +13,9 @@ from distroml.consensus.replica import Replica
 from distroml.consensus.transport.peers import PeerLinks
 from distroml.node.config.checked import NodeConfig
 from distroml.node.divergence import DivergenceDetector
-from distroml.node.report_demand import ReportDemand
 from distroml.node.services.checkpoint_files import CheckpointFiles
 from distroml.node.services.datasets import NodeDatasets
+from distroml.node.services.report_demand import ReportDemand
 from distroml.runtime.agent.barrier_relay import BarrierRelay
 from distroml.runtime.agent.history_sink import HistoryWriter
 from distroml.runtime.agent.reporter import Reporter

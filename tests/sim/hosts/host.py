@@ -25,8 +25,8 @@ from distroml.model.nodes.inventory import Inventory
 from distroml.model.reports import Condition, NodeReport, Reach
 from distroml.node.config import checked
 from distroml.node.registration import REGISTER_PAUSE_S
-from distroml.node.report_demand import ReportDemand
-from distroml.node.report_intake import ReportIntake
+from distroml.node.services.report_demand import ReportDemand
+from distroml.node.services.report_intake import ReportIntake
 from distroml.node.services.summaries import Summaries
 from distroml.runtime.agent.port_probes import POLL_S
 from distroml.runtime.agent.reachability import ReachTable

@@ -58,13 +58,13 @@ class Cost(Struct, frozen=True):
 
     seconds: float
     learner: Counter[str]
-    """Of the learners that have neither rank 0 nor spares."""
+    """The counts of the learners that have neither rank 0 nor spares. The others are readers."""
     reader: Counter[str]
     voter: Counter[str]
     cpu_s: float
     """The real CPU time of the busiest voter."""
     turns_s: list[float]
-    """That of each turn of the coordinator."""
+    """The real CPU time of each turn of the coordinator."""
 
     def __str__(self) -> str:
         lines = [

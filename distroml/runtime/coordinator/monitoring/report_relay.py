@@ -7,7 +7,7 @@ too, since its deadline also applies to them. Among many learners, only the one 
 Cluster views need the remaining data only periodically. A learner that reports receives a *digest*, a frame with all
 learners' newest reports, every ``PASS_ON_S``, or less often in a large cluster. A digest is built once and reused for
 part of that interval. Digest traffic grows quadratically, so followers send it when there are many learners.
-The learners of a large ``distroml-run`` get a summary of their job instead, unless they ask (``node.report_demand``).
+The learners of a large ``distroml-run`` get a summary of their job instead, unless they ask (``node.services.report_demand``).
 """
 
 from __future__ import annotations

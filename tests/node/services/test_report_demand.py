@@ -8,7 +8,7 @@ import pytest
 
 from distroml.model import levels
 from distroml.model.reports import NodeReport
-from distroml.node.report_demand import KEEP_S, ReportDemand
+from distroml.node.services.report_demand import KEEP_S, ReportDemand
 from distroml.runtime.coordinator.monitoring.observations import Observations
 from distroml.runtime.history.placement import MAX_NODES_KEEPING_ALL, Placement
 from tests.builders import Log, node

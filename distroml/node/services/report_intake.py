@@ -7,7 +7,7 @@ from collections.abc import Callable, Set
 from msgspec import Struct
 
 from distroml.model.reports import NodeReport
-from distroml.node.report_demand import ReportDemand
+from distroml.node.services.report_demand import ReportDemand
 from distroml.node.services.summaries import Summaries
 from distroml.runtime.coordinator.monitoring.observations import Observations
 from distroml.runtime.coordinator.monitoring.report_frames import Keys, Summary, content_of
