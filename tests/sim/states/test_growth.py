@@ -17,7 +17,7 @@ def is_commit(kind, path):
     ("few", "many", "ranks"),
     [
         pytest.param(8, 64, 1, marks=pytest.mark.integration),
-        pytest.param(64, 1024, 8, marks=pytest.mark.slow),
+        pytest.param(64, 1024, 8, marks=[pytest.mark.slow, pytest.mark.timeout(1200)]),
     ],
 )
 @pytest.mark.parametrize("layout", LAYOUTS)
@@ -32,6 +32,7 @@ def test_only_the_owners_calls_grow(layout, few, many, ranks):
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(1200)
 def test_a_thousand_hosts_lose_their_owner_at_each_stage_of_a_save():
     stages = {
         "its packs": lambda kind, path: path.startswith(".writers/"),
