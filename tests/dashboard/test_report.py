@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from pathlib import Path
 
@@ -11,11 +12,14 @@ from playwright.async_api import Locator, expect
 
 from distroml.cli.report.page.html import page_of
 from distroml.cli.report.record.format import Launcher, Record
+from distroml.cli.report.record.joining import joined
+from distroml.cli.report.record.telling import fate_of
 from distroml.http.server.limits import HttpSettings
 from distroml.model import JobStatus
 from distroml.model import commands as c
 from distroml.security import tickets, tokens
 from tests.builders import commit
+from tests.cli.report import large
 from tests.cli.report.page.records import HOSTILE, record_of
 from tests.dashboard.tab import MARKUP, Tab
 from tests.dashboard.test_story import RAISED
@@ -157,3 +161,25 @@ async def test_the_printed_address_opens_only_the_job_and_any_other_asks_for_the
         await expect(tab.page.get_by_role("navigation")).to_have_count(1)
         await visit_all_tabs(tab, "Story", "Charts", "Logs", "Ranks", "Details")
         await tab.page.close()
+
+
+@pytest.mark.parametrize("kept", ["all", "short"])
+async def test_the_page_of_a_thousand_hosts_begins_with_the_odd_ones_and_stays_short(
+    tab: Tab, tmp_path: Path, kept: str
+) -> None:
+    records = await asyncio.to_thread(large.records, tmp_path)
+    record = joined(records if kept == "all" else records[5:6])
+    for launcher in record.launchers[100:]:
+        launcher.said.append((launcher.heard_at, ["a word of most hosts"]))
+    await open_report(
+        tab, tmp_path, replace(record, remark=fate_of(record, lambda _: False).remark)
+    )
+    for text in ("Rank 777 on host gpu0097", "and 29 more, with ranks 512-767", "Rank 4099 on"):
+        await expect(tab.page.get_by_role("region", name="Verdicts").get_by_text(text)).to_be_in_viewport()  # fmt: skip
+    await tab.screenshot(f"report-large-{kept}")
+    assert len(await tab.page.get_by_role("main").inner_text()) < 5000
+    if kept == "all":
+        for text in ("the disk of /tmp is full", "on 924 hosts"):
+            await expect(tab.page.get_by_text(text)).to_be_in_viewport()
+        await links(tab).get_by_text("Ranks").click()
+        await expect(tab.page.get_by_role("row")).to_have_count(1 + 64)

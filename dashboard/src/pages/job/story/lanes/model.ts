@@ -1,6 +1,7 @@
 // Computes the timeline's lanes and bars. Times are Unix milliseconds; an ongoing span ends at infinity.
 
 import { capital, duration, joined, plural } from "@/model/format";
+import { isLaunched } from "@/model/setting";
 import { dateAndTime } from "@/model/times";
 import type { Failure, Incident, Period, Timeline } from "../past";
 import { holds, overlaps, type Span } from "./axis";
@@ -75,7 +76,12 @@ export function lanesOf(timeline: Timeline, shown: Ranks): Lane[] {
       if (!now.length) continue;
       const isSame = before?.length === now.length && now.every((node, index) => node === before[index]);
       if (stay && isSame) stay.to = span.to;
-      else lane.stays.push({ ...span, label: labelOf(now), isMove: before !== undefined });
+      else
+        lane.stays.push({
+          ...span,
+          label: labelOf(now, isLaunched(timeline) ? "host" : "node"),
+          isMove: before !== undefined,
+        });
     }
   }
   for (const lane of lanes) {
@@ -84,9 +90,9 @@ export function lanesOf(timeline: Timeline, shown: Ranks): Lane[] {
   return lanes;
 }
 
-function labelOf(nodes: readonly string[]): string {
+function labelOf(nodes: readonly string[], noun: string): string {
   const names = [...new Set(nodes)];
-  return names.length > 2 ? plural(names.length, "node") : names.join(", ");
+  return names.length > 2 ? plural(names.length, noun) : names.join(", ");
 }
 
 /**
