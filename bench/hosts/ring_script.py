@@ -33,7 +33,7 @@ def main() -> None:
             continue
         with open("stamps", "a") as file:
             file.write(f"[0, {os.getpid()}, {step}, {time.monotonic()}]\n")
-        print(f"step {step}", flush=True)
+        print(f"step {step}: loss 0.5", flush=True)  # DistroML counts steps by their metrics
         time.sleep(STEP_S)
 
 

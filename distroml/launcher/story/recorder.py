@@ -204,7 +204,7 @@ class Recorder:
             began_s, job_path = time.monotonic(), job_request(known["job_id"])
             self._review_role(known)
             is_short = self._keepers is not None
-            paths = [path for path in story_requests(known["job_id"]) if not (is_short and path == job_path)]  # fmt: skip
+            paths = short.requests(job_path) if is_short else story_requests(known["job_id"])
             bodies = {}
             for path in paths:
                 if (body := self._get(path)) is not None:

@@ -190,7 +190,9 @@ class Hosts:
             control_path=Path("unused"),
             run_dir=Path,
         )
-        inspection._stacks.take = take
+        inspection._stacks.take, ask = take, inspection._exchange.ask
+        # One process does the work of all hosts here.
+        inspection._exchange.ask = lambda peer, request, kind, _: ask(peer, request, kind, 300)
         return inspection
 
 
@@ -231,13 +233,14 @@ def recorded(bodies: dict, host: int, folder: Path, voters=(0, 256, 512, 768, 10
 
     class Served(recorder.Recorder):
         def _get(self, path):
+            assert host in voters or path.endswith(("/voters", "/incidents", "/timeline"))
             return answers.get(path)
 
         def _review_role(self, job):
             super()._review_role(job)
             has_role.set()
 
-    cluster = Cluster(run_id="run", key="run", settings={"name": name}, rank_counts=range(RANKS, RANKS + 1))  # fmt: skip
+    cluster = Cluster(run_id="run", key="the-key-of-this-run", settings={"name": name}, rank_counts=range(RANKS, RANKS + 1))  # fmt: skip
     local = Host(folder, PER_HOST, {"XDG_STATE_HOME": str(folder)})
     with (
         mock.patch.multiple(recorder, LAST_FETCH_S=60, LAST_OUTPUT_S=0),

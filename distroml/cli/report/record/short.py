@@ -18,6 +18,11 @@ _OF_A_CAUSE: Final = ("kind", "code", "rank", "node", "exit_code", "signal", "re
 Json = dict[str, Any]
 
 
+def requests(path: str) -> list[str]:
+    """Return the requests of a short record, given that for the job. A node answers them without other hosts' reports."""
+    return [f"{path}/incidents", f"{path}/timeline"]
+
+
 def short_job(job: Mapping[str, Any]) -> Json:
     """Return a job without its lists of ranks and nodes."""
     generation = job.get("current_generation")
