@@ -243,7 +243,7 @@ def test_nodes_without_slots_never_give_up_overlap(site):
 
 def test_workers_see_the_gpus_of_all_tasks_and_few_processors_are_warned_of(site):
     show = "sh -c 'echo sees $CUDA_VISIBLE_DEVICES and $SLURM_CPUS_PER_TASK'"
-    job = site.sbatch("--ntasks-per-node=4 --gpus-per-task=1 -c1", f"gpus --no-code -- {show}")
+    job = site.sbatch("-N1 --ntasks-per-node=4 --gpus-per-task=1 -c1", f"gpus --no-code -- {show}")
     assert site.exit_code(job) == 0, site.output(job)
     for said in ("slots: 4", "too few CPUs (4)", "sees 0,1,2,3 and 1"):
         assert said in site.output(job)
