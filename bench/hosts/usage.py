@@ -20,7 +20,7 @@ class Usage(NamedTuple):
     memory_bytes: int
     """The proportional set size, in which processes divide the pages that they share."""
     connections: int
-    """Those with other hosts."""
+    """The connections with other hosts."""
 
 
 def usage_by_host(mark: str) -> dict[str, Usage]:
