@@ -14,12 +14,8 @@ from distroml.consensus.raft.types import FEW_LEARNERS
 from distroml.consensus.state import ClusterState
 from distroml.model.levels import Feature
 from distroml.model.reports import NodeReport
+from distroml.runtime.coordinator.monitoring.failure_detector import shortest_interval_s
 
-REPORTS_PER_S: Final = 1_000
-"""The total rate of reports that a voter receives, unless ``LONGEST_INTERVAL_S`` requires more."""
-LONGEST_INTERVAL_S: Final = 0.6
-"""The cap on the scaled report interval, well below the silence that makes a node suspect."""
-_FEWEST_PER_TIMEOUT: Final = 5
 SENT_PER_S: Final = 400
 """The rate at which one voter sends reports to its learners."""
 
@@ -29,8 +25,7 @@ def regular_interval_s(setting_s: float, nodes: int, timeout_s: float) -> float:
 
     ``timeout_s`` is the silence after which a node is declared lost.
     """
-    longest_s = min(LONGEST_INTERVAL_S, timeout_s / _FEWEST_PER_TIMEOUT)
-    return max(setting_s, min(nodes / REPORTS_PER_S, longest_s))
+    return max(setting_s, shortest_interval_s(nodes, timeout_s))
 
 
 class Recipients:

@@ -54,13 +54,14 @@ from distroml.runtime.coordinator.monitoring.facts import (
 from distroml.runtime.coordinator.monitoring.failure_detector import (
     DetectorSettings,
     Listening,
+    for_size,
 )
 from distroml.runtime.coordinator.monitoring.hangs.pauses import Sight
 from distroml.runtime.coordinator.monitoring.log_clock import LogClock, is_measured
 from distroml.runtime.coordinator.monitoring.observations import Observations
 from distroml.runtime.coordinator.monitoring.report_relay import PASS_ON_MOST_S
 from distroml.runtime.coordinator.monitoring.run_clocks import RunClocks
-from distroml.runtime.coordinator.monitoring.steady import is_steady
+from distroml.runtime.coordinator.monitoring.steady import is_quiet, is_steady
 from distroml.runtime.coordinator.reconciler import reconcile, schedule_of
 from distroml.runtime.coordinator.rotation import Rotation
 from distroml.runtime.coordinator.scheduling.node_survey import Survey, survey
@@ -81,6 +82,11 @@ With thousands of jobs, this limits reconciling to about a quarter of the event 
 FREE_TURN_S = 0.01
 """The duration below which a reconciler pass needs no pause, since a recovery may await the next one."""
 MAX_PAUSE_S = 0.5
+QUIET_PER_TURN, MAX_QUIET_S = 6.0, 2.0
+"""The wait for news after a long pass in a quiet cluster, as a multiple of its duration and at most.
+
+With thousands of ranks, the leader needs that time for their reports.
+"""
 SHORT_QUEUE = 32
 """The queue length above which a submission waits for the next regular turn.
 
@@ -202,6 +208,7 @@ class Coordinator:
         self._rotation = Rotation()
         self._is_steady = False
         """Whether the last reconciler pass found nothing that requires frequent passes."""
+        self._is_quiet = False
         self._queue_grew = False
         """Whether jobs were queued since the last turn."""
         self._facts: Facts | None = None
@@ -300,13 +307,13 @@ class Coordinator:
         self._waiting_until_s = now.monotonic_s + WAITING_AGE_S + PAUSE_PER_TURN * took_s
 
     async def _run(self) -> None:
-        last_s = time.monotonic()
+        last_s, quiet_s = time.monotonic(), 0.0
         while True:
-            usual_s = TURN_S * (STEADY_TURNS if self._is_steady else 1)
+            usual_s = max(quiet_s, TURN_S * (STEADY_TURNS if self._is_steady else 1))
             # In a calm node, the report of each round causes a turn.
             await wait_and_clear(self._kicked, 2 * CALM_S if is_calm() else usual_s)
             now_s = time.monotonic()
-            if now_s - last_s > STALL_S:
+            if now_s - last_s > STALL_S + quiet_s:
                 self._awake_since_s = now_s
             try:
                 self._turn(Now(self._clock.now(), now_s))
@@ -314,6 +321,7 @@ class Coordinator:
                 _log.exception("a turn of the coordinator failed")
             last_s = time.monotonic()
             took_s = last_s - now_s
+            quiet_s = min(QUIET_PER_TURN * took_s, MAX_QUIET_S) if self._is_quiet else 0.0
             if took_s > STALL_S:
                 self._awake_since_s = last_s
             if took_s > FREE_TURN_S:
@@ -324,7 +332,7 @@ class Coordinator:
     def _turn(self, now: Now) -> None:
         if self._facts is not None and not (self._raft.is_leader and self._raft.term == self._term):
             self._step_down()
-        self._is_steady = not self._raft.is_leader
+        self._is_steady, self._is_quiet = not self._raft.is_leader, False
         if not self._raft.is_leader or not self._may_decide():
             return
         if self._facts is None:
@@ -345,6 +353,7 @@ class Coordinator:
         self._watch_pauses(active, self._facts, now)
         is_busy, self._queue_grew = bool(decisions) or self._queue_grew, False
         self._is_steady = not is_busy and is_steady(active, self._facts)
+        self._is_quiet = not is_busy and is_quiet(active, self._facts)
 
     def _watch_pauses(self, active: Sequence[Job], facts: Facts, now: Now) -> None:
         """Take the stacks of the scripts that have made no step for long, in the background."""
@@ -425,7 +434,7 @@ class Coordinator:
 
         Otherwise late reports would distort the waiting reasons that the learner shows.
         """
-        settings = self._settings.detector
+        settings = for_size(self._settings.detector, len(self._replica.state.nodes))
         if not self._observations.is_relayed:
             return settings
         return replace(

@@ -8,7 +8,7 @@ import pytest
 
 from distroml.model.reports import NodeReport, WorkerFact, WorkerPhase
 from distroml.runtime.agent.report_schedule import SENT_PER_S, Recipients, regular_interval_s
-from distroml.runtime.coordinator.monitoring.failure_detector import DetectorSettings
+from distroml.runtime.coordinator.monitoring.failure_detector import DetectorSettings, for_size
 from tests.builders import Log, form, members, node, submit
 
 VOTERS = {"a", "b", "c"}
@@ -27,8 +27,11 @@ def test_many_nodes_report_less_often(setting_s, nodes, timeout_s, expected_s):
     assert regular_interval_s(setting_s, nodes, timeout_s) == expected_s
 
 
-def test_no_number_of_nodes_makes_one_suspect():
-    assert regular_interval_s(0.2, 10**6, 60.0) < DetectorSettings().suspect_silence_s
+@pytest.mark.parametrize("timeout_s", [3.0, 60.0])
+@pytest.mark.parametrize("nodes", [3, 1024, 10**6])
+def test_no_number_of_nodes_makes_one_suspect(nodes, timeout_s):
+    suspect_s = for_size(DetectorSettings(silence_s=timeout_s), nodes).suspect_silence_s
+    assert 1.5 * regular_interval_s(0.2, nodes, timeout_s) < suspect_s < timeout_s
 
 
 def test_in_a_small_cluster_every_peer_gets_every_report():

@@ -14,11 +14,18 @@ from __future__ import annotations
 from enum import StrEnum
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 OUTAGE_S = 3.0
 """The gap between two reports that counts as an outage of the network."""
 AFTER_OUTAGE_S = 2.0
 """How long after an outage a closed connection may still be one that had timed out in it."""
+REPORTS_PER_S = 1_000
+"""The total rate of reports that a voter receives, unless ``LONGEST_INTERVAL_S`` requires more."""
+LONGEST_INTERVAL_S = 1.2
+FEWEST_PER_TIMEOUT = 5
+SUSPECT_INTERVALS = 1.6
+"""The least silence that makes a node suspect, in intervals between its reports."""
 
 
 class Health(StrEnum):
@@ -75,6 +82,17 @@ class Listening(Struct, frozen=True, kw_only=True):
 
 
 _DEFAULTS = DetectorSettings()
+
+
+def shortest_interval_s(nodes: int, timeout_s: float) -> float:
+    """Return the least time between a node's routine reports. ``timeout_s`` is the silence after which it is lost."""
+    return min(nodes / REPORTS_PER_S, LONGEST_INTERVAL_S, timeout_s / FEWEST_PER_TIMEOUT)
+
+
+def for_size(settings: DetectorSettings, nodes: int) -> DetectorSettings:
+    """Return the thresholds for a cluster of this size, whose nodes may report less often."""
+    least_s = SUSPECT_INTERVALS * shortest_interval_s(nodes, settings.silence_s)
+    return replace(settings, suspect_silence_s=max(settings.suspect_silence_s, least_s))
 
 
 def judge(

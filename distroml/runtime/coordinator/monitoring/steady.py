@@ -29,6 +29,13 @@ def is_steady(active: Iterable[Job], facts: Facts) -> bool:
     return all(job.generation is None or _just_trains(job, facts) for job in active)
 
 
+def is_quiet(active: Iterable[Job], facts: Facts) -> bool:
+    """Return whether the cluster is steady except for long steps, so that nothing is due within a second or two."""
+    if facts.skipped or any(node.health is Health.SUSPECT for node in facts.nodes.values()):
+        return False
+    return all(has_settled(job, facts) and job.spec.time_limit_s is None for job in active)
+
+
 def _just_trains(job: Job, facts: Facts) -> bool:
     still_s = facts.observed_s - sighting_of(job, facts).still_since_s
     return has_settled(job, facts) and job.spec.time_limit_s is None and still_s <= MOVING_S
