@@ -32,6 +32,8 @@ HUNG_S: Final = 30.0
 """The time after which a write counts as failed while the run goes on."""
 MAX_IN_BUCKET: Final = 20_000
 """The number of records above which a bucket is pruned. Their sizes would cost a request each, and most are short."""
+BUCKET_GAP_S: Final = 1.1
+"""The pause between two writes to a bucket, some of which allow one per second and name."""
 MAX_PROBED_PER_RUN: Final = 16
 """The files of another run that are looked at to see whether it goes on."""
 _NO_RESPONSE: Final = "it does not respond"
@@ -45,6 +47,8 @@ class Place(NamedTuple):
     write: Callable[[Name, bytes], str | None]
     """Writes the record, and returns the argument with which ``distroml report`` finds it, which may be empty."""
     prune: Callable[[], None] = lambda: None
+    gap_s: float = 0.0
+    """The pause after each write."""
 
 
 def in_logs(log_dir: str, root: Path) -> Place:
@@ -76,7 +80,7 @@ def in_state(given: str, place: str, store: CheckpointStore) -> Place:
             store.delete(path)
 
     if not isinstance(root := getattr(store, "root", None), Path):
-        return Place(place, put, prune_bucket)
+        return Place(place, put, prune_bucket, BUCKET_GAP_S)
     folder = root / RECORDS
 
     def write(name: Name, data: bytes) -> str:
@@ -248,3 +252,4 @@ class _Writer:
             with self._changed:
                 self._busy_since_s = None if self._due is None else time.monotonic()
                 self._changed.notify_all()
+            time.sleep(self._place.gap_s)
