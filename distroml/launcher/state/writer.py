@@ -146,7 +146,7 @@ class Writer:
         """Do this host's part of a save, and return whether that state or a newer one is known to be whole."""
         state, began_s = State(self._to.name_of(label), label.rank_count, []), time.monotonic()
         sound = self._sound_states(label)
-        if any(one.name.step == label.step or one.name > state.name for one in sound):
+        if any(kept.name.step == label.step or kept.name > state.name for kept in sound):
             return True
 
         def check() -> None:

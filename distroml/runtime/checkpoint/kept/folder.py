@@ -79,7 +79,7 @@ class StateFolder:
     def missing_from(self, state: State) -> list[int]:
         """Return the ranks whose files one state lacks now."""
         found = format.states_in(self.store.list(f"{STATES}/{state.name}"))
-        fitting = (one.missing for one in found if one.rank_count == state.rank_count)
+        fitting = (now.missing for now in found if now.rank_count == state.rank_count)
         return next(fitting, list(range(state.rank_count)))
 
     def has_rank(self, state: State, rank: int) -> bool:
