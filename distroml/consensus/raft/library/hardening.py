@@ -260,6 +260,9 @@ class HardenedRaft(Elections, Following, Reconfiguration, syncobj.SyncObj):  # t
             # Hazard S16: the library assumes that the leader holds its whole log, including a proof or membership
             # appended in this turn. A sole voter is a majority, so its tick must wait for the write.
             if self.peers or self.log.last_index <= self.log.durable_index:
+                self.conf.leaderFallbackTimeout = (
+                    self.settings.check_quorum_s + self.learner_pause_s
+                )
                 super()._onTick(timeToWait)
             return
         # With campaigning removed, this is all that the library's tick does on a non-leader.

@@ -96,6 +96,15 @@ def test_voters_wait_longer_for_a_leader_that_has_many_learners():
     assert append.pause_ms == 300
 
 
+@pytest.mark.parametrize(("held_up_s", "leader"), [(1.2, "a"), (1.4, None)])
+def test_a_leader_with_many_learners_waits_as_much_longer_for_its_voters(held_up_s, leader):
+    crowd = Crowd(300)
+    crowd.run(0.2)
+    crowd.leader.now += held_up_s
+    crowd.leader.turn()
+    assert crowd.leader.core.leader == leader
+
+
 def test_a_commit_reaches_many_learners_without_a_pause_and_in_one_message_each():
     crowd = Crowd(300)
     crowd.run(1.0)
