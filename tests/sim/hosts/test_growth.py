@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from distroml.runtime.coordinator.lifecycle.planned.room import PREPARATION_S
 from distroml.spec import MAX_HOSTS, MAX_SCRIPT_RANKS
 from tests.sim.hosts.host import SLOTS
 from tests.sim.hosts.phases import SPARES, costs
@@ -31,10 +32,10 @@ def test_a_thousand_hosts_against_a_few() -> None:
             else hosts * (LEARNED_PER_HOST_BYTES if phase == "start" else MET_PER_HOST_BYTES)
         )
         assert cost.learner["connections"] <= small.learner["connections"], phase
-        assert cost.learner["probes"] <= small.learner["probes"], phase
+        assert cost.learner["probes"] <= FEW, "the first nodes also probe each other"
         assert cost.learner["frames"] <= longer * small.learner["frames"], phase
         assert cost.learner["bytes"] <= longer * small.learner["bytes"] + news_bytes, phase
-        assert cost.learner["reports"] <= 16 or phase == "start", phase
+        assert cost.learner["reports"] <= 16, phase
         assert cost.voter["frames"] <= growth * longer * small.voter["frames"], phase
         assert cost.voter["bytes"] <= growth * longer * small.voter["bytes"] + hosts * news_bytes, (
             phase
@@ -54,8 +55,10 @@ def test_a_run_far_below_its_maximum_starts_recovers_and_grows() -> None:
         run.lose([next(host for host in run.working()[1:] if not host.votes)])
         run.until_formed()
         run.until_training()
+        began_s = run.now()
         run.start(2)
         run.until(lambda: len(run.working()) == 20, "the growth")
+        assert run.now() - began_s < PREPARATION_S / 2, "it waits only for hosts that can join"
         run.until_training()
         calm = run.cost_of(lambda: run.world.run(1.5))
         assert calm.learner["reports"] <= len(run.voters) + 2

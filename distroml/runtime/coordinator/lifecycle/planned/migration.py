@@ -54,6 +54,7 @@ from distroml.runtime.coordinator.monitoring.facts import sighting_of
 from distroml.runtime.coordinator.scheduling.eligibility import barred_for, closed_to
 from distroml.runtime.coordinator.scheduling.pending_reason import named
 from distroml.runtime.coordinator.scheduling.placement import MAX_NAMED_NODES
+from distroml.runtime.coordinator.scheduling.topology.connectivity import reachable_from
 from distroml.runtime.coordinator.scheduling.topology.holders import hold_all_pieces
 from distroml.runtime.coordinator.scheduling.topology.hosts import Host
 from distroml.runtime.coordinator.scheduling.topology.versions import by_version, free_slots
@@ -347,7 +348,8 @@ def _joining(turn: Turn, run: RunView) -> list[str]:
     """Return the nodes that the next generation would add."""
     members, wanted = run.generation.members, run.job.spec.resources
     own, hosts = Counter(member.node for member in members), _open_to(turn, run, members)
-    free = {host.node: host.slots for host in hosts if not host.closed and host.free >= host.slots}
+    near = reachable_from({host.node: host for host in hosts}, own).values()
+    free = {host.node: host.slots for host in near if not host.closed and host.free >= host.slots}
     nodes = line_up({**free, **own}, list(own), wanted.workers, wanted.nodes)
     return [node for node in nodes if node not in own]
 
