@@ -116,11 +116,11 @@ def test_an_owner_that_was_only_cut_off_harms_no_later_state(shape):
 
 def test_frozen_weights_outlast_an_owner_that_was_cut_off_while_it_pruned():
     with simulated() as world:
-        run = started(world, (2, 1, 2, 20), 1)
+        run = started(world, (2, 1, 2, 0))
         stale, wake_s = run.hosts[0], world.clock.now_s + LONG_S
         freeze = lambda: setattr(stale, "frozen_until_s", wake_s)  # noqa: E731
         hit = at_call(stale, 0, freeze, lambda kind, path: path == "runs")
-        run.save(2).recover().save(3).save(4)
+        run.save(1).recover().save(3).save(4)
         world.clock.sleep(LONG_S)
         assert hit
         assert run.sound_steps() == [4, 3]
