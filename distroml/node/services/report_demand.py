@@ -47,7 +47,6 @@ class ReportDemand:
         self._state, self._observations = state, observations
         self._agent_reads, self._changed, self._monotonic = agent_reads, changed, monotonic
         self._asked_s = self._until_s = float("-inf")
-        self._was_wanted = False
         self._arrived = asyncio.Event()
 
     def is_large_run(self) -> bool:
@@ -65,9 +64,8 @@ class ReportDemand:
         # Until it has caught up, a node takes any cluster for a small one.
         is_small = self._placement().is_current and not self.lacks_reports()
         is_wanted = is_small or self._monotonic() < self._until_s or self._agent_reads()
-        if self._was_wanted and not is_wanted:
+        if not is_wanted:  # each time, since some may have been under way
             self._observations.forget_relayed()
-        self._was_wanted = is_wanted
         return is_wanted
 
     def keep(self) -> None:

@@ -64,5 +64,7 @@ async def test_a_client_waits_for_them_and_they_are_dropped_before_they_grow_sta
     scene.hears("y")
     await asyncio.wait_for(gathering, 1.0)
     scene.now_s += KEEP_S
-    assert not scene.demand.wanted()
-    assert sorted(scene.seen.view()) == ["v", "x"]
+    for _ in ("at once", "and after one that was under way"):
+        assert not scene.demand.wanted()
+        assert sorted(scene.seen.view()) == ["v", "x"]
+        scene.hears("y")

@@ -171,9 +171,10 @@ class Observations:
         self._registered = nodes
 
     def forget_relayed(self) -> None:
-        """Drop the reports of other learners, if this node is a learner."""
+        """Drop the reports of other learners except for termination notices, if this node is a learner."""
         for name in self._heard.keys() - self._relays - {self._name} if self._relays else ():
-            self._forget(name)
+            if self._heard[name].report.notice_s is None:
+                self._forget(name)
 
     def _make_room(self) -> bool:
         """Evict the disconnected node that has been silent longest; False if there is none."""
