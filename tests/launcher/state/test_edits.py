@@ -135,6 +135,18 @@ def test_a_fix_that_moves_and_renames_the_loop_continues_elsewhere_with_the_same
     assert results_in(second.out) == results_in(job.run(0).out) != []
 
 
+@pytest.mark.parametrize("job", ["marked"], indirect=True)
+@pytest.mark.parametrize("has_log", [True, False], ids=["copied", "left-behind"])
+def test_a_log_goes_on_in_another_folder_only_if_it_has_come_along(job, has_log):
+    job.edit('open("log.txt", "w") if is_main else None', "None")
+    job.edit("print(count, file=log, flush=True)", 'with open("log.txt", "a") as file: print(count, file=file)')  # fmt: skip
+    job.run(1, FAIL="15")
+    ignored = None if has_log else shutil.ignore_patterns("log.txt")
+    job.work = shutil.copytree(job.work, job.work.with_name("other"), ignore=ignored)
+    job.run(0)
+    assert job.logged() == [*range(1 if has_log else 16, 25)]
+
+
 def test_changed_values_are_refused_by_name_and_hold_once_confirmed(job):
     job.run(1, FAIL="15")
     job.edit("SCALE = 2", "SCALE = 3", "momentum=0.5", "momentum=0.25")

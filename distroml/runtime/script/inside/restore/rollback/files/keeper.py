@@ -300,7 +300,8 @@ class Files:
             path = here(old)
             is_written_there = path != old and old in paths
             is_reached = path in paths or self._is_near(path)
-            return is_reached and not (is_written_there or start.is_others(path))
+            is_left_behind = path != old and not os.path.exists(path)
+            return is_reached and not (is_written_there or is_left_behind or start.is_others(path))
 
         journaled = self._records.done_since(saved.trained_ns[1]) if any(saved.trained_ns) else []
         return saved._replace(
