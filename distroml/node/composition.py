@@ -504,18 +504,18 @@ class Composition:
         await self.unlisted.blobs(self.replica.state)
 
     def _wire(self) -> None:
-        intake = ReportIntake(
+        self._intake = ReportIntake(
             voters=self.voters,
             observations=self.observations,
             relay=self.relay,
             demand=self.demand,
             summaries=self.services.job_summaries,
             share_keys=self.supervisor.share_keys,
-            took=self._take_report,
+            took=self._pass_report_on,
             has_news=self.coordinator.kick,
         )
         self.links.subscribe(Channel.PROPOSE, self.proposer.on_forwarded)
-        self.links.subscribe(Channel.REPORT, intake.on_frame)
+        self.links.subscribe(Channel.REPORT, self._take_report)
         self.links.subscribe(Channel.BARRIER, self.barriers.on_frame)
         self.links.subscribe(Channel.HEARTBEAT, self.heartbeats.on_frame)
         self.links.subscribe(Channel.INSPECTION, self.inspection.on_frame)
@@ -618,7 +618,10 @@ class Composition:
             self.barriers.on_link(peer)
         self.coordinator.kick()
 
-    def _take_report(self, report: NodeReport) -> None:
+    def _take_report(self, peer: str, frame: bytes) -> None:
+        self._intake.on_frame(peer, frame)
+
+    def _pass_report_on(self, report: NodeReport) -> None:
         self.agreement.take(report)
         self.supervisor.take_peer_report(report)
         self.port_probes.take(report)
