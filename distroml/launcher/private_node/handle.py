@@ -23,7 +23,8 @@ LOOPBACK: Final = "127.0.0.1"
 START_TIMEOUT_S: Final = 600.0
 """Timeout for the node to start. Imports from a busy network file system can take minutes."""
 STOP_TIMEOUT_S: Final = 45.0
-POLL_S: Final = 0.01
+POLL_S, MAX_POLL_S = 0.01, 1.0
+"""A slow start is polled less and less often, since it may be short of the CPU that polling takes."""
 LOG_TAIL_BYTES: Final = 2000
 
 
@@ -120,12 +121,12 @@ class PrivateNode:
         return False
 
     def _await(self, has_started: Callable[[], bool]) -> None:
-        deadline_s = time.monotonic() + START_TIMEOUT_S
-        while time.monotonic() < deadline_s:
+        began_s = time.monotonic()
+        while (waited_s := time.monotonic() - began_s) < START_TIMEOUT_S:
             self.check()
             if has_started():
                 return
-            time.sleep(POLL_S)
+            time.sleep(max(POLL_S, min(waited_s / 50, MAX_POLL_S)))
         raise Unavailable(f"this host's node has not started within {START_TIMEOUT_S:.0f} s.")
 
     def check(self) -> None:

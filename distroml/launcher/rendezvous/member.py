@@ -123,6 +123,7 @@ class Member(Cluster):
             "one_node": False,
         }
         wait = Wait(self._options.quorum_timeout_s, "read_timeout")
+        began_s = time.monotonic()
         while True:
             self.check(client, None)
             with contextlib.suppress(Unavailable, Unauthorized, KeyReused):
@@ -134,7 +135,8 @@ class Member(Cluster):
                 if is_due and self._name in self._voters:
                     spec = document | {"resources": resources}
                     return client.submit(spec, key=run.job_key)["job_id"]
-            time.sleep(self._look_s / 4)
+            # Hosts that are slow to come up may be short of the CPU that polling takes.
+            time.sleep(max(self._look_s / 4, min((time.monotonic() - began_s) / 10, 2 * LOOK_S)))
 
     def check(self, client: Client, job: JobView | None) -> None:
         """Act on the other launchers' news, maintain the voters, and bound the waits for a quorum and for hosts."""
