@@ -97,16 +97,16 @@ class RendezvousState:
 
     def contacts(self, now_s: float) -> list[Peer]:
         """Return the launchers that this one has to call, apart from the endpoint."""
-        own, gone = self.status, self._departures.gone
+        own = self.status
         run = own.run or self._former
         peers = list(run.voters if run else ())
         if own.run is None:
             peers += self._hints
         if run and own.votes:
-            peers += [peer for peer in run.abandoned if peer.name not in gone]
+            peers += [peer for peer in run.abandoned if not self.has_left(peer.name)]
         if not own.has_quorum:
             peers += [*self._heirs(now_s), *self._searched(now_s)]
-        peers += [peer for peer in self.awaited if peer.name not in gone]
+        peers += [peer for peer in self.awaited if not self.has_left(peer.name)]
         if own.end:
             peers += filter(None, map(self._roster.peer, self.uninformed(now_s)))
         others = {peer.name: peer for peer in peers if peer.name != own.peer.name}
@@ -239,10 +239,10 @@ class RendezvousState:
         if reply is not None:
             self._hear_reply(reply, now_s)
         if reply is None or reply.peer.name != peer.name or reply.end:
-            self.peer_left(peer.name)
+            self._note_left(peer.name)
         self._renew_doubt()
 
-    def peer_left(self, name: str) -> None:
+    def _note_left(self, name: str) -> None:
         """Record that a launcher has certainly exited, or knows that its run has ended."""
         self._roster.note_absent(name)
         self._departures.note_gone(name)
@@ -252,7 +252,7 @@ class RendezvousState:
         """Record that the connection of a caller was closed without a goodbye, as only its exit does."""
         if caller.is_in(self.status.run):
             self._was_cut_off |= self._is_cut_off(now_s)
-            self.peer_left(caller.peer.name)
+            self._note_left(caller.peer.name)
 
     def peer_was_silent(self, peer: Peer) -> None:
         self._departures.note_silent(peer.name)

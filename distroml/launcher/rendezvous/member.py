@@ -194,8 +194,7 @@ class Member(Cluster):
         self._refresh(client, is_urgent=True)
         alive = self._alive()
         with self._calls.knowledge() as state:
-            others = self._working - {self._name}
-            has_company = any(state.is_leaving(name) for name in others)
+            has_company = any(map(state.is_leaving, self._working - {self._name}))
             is_alone = bool(alive) and not has_company
             staying = {name for name in alive if not state.is_leaving(name)}
         with contextlib.suppress(DistroMLError):
@@ -342,7 +341,7 @@ class Member(Cluster):
         self._local.suspend_ranks(self._is_suspended)
 
     def _misses_a_host(self) -> bool:
-        """Return whether a host with ranks has been silent for longer than an election or a relay of reports takes."""
+        """Return whether a host with ranks has been silent for longer than an election takes."""
         if not self._leader:
             return bool(self._for_leader.overdue("a leader", quietly=True))
         self._for_leader.reset()
@@ -404,29 +403,29 @@ class Member(Cluster):
         raise Displaced(why, run, lost_job=lost_job, hints=self._hints())
 
     def _check_hosts(self, client: Client, job: JobView) -> None:
-        missing = self._missing_hosts(job)
-        if not missing:
-            self._for_coordinator.reset()
-            with self._calls.knowledge() as state:
-                state.awaited = ()
-        if missing:
+        if missing := self._missing_hosts(job):
             self._for_placement.reset()
             why = self._futility() or self._wait_for_hosts(missing)
         elif job["status"] in _WAITING:
-            self._for_hosts.reset()
-            self._for_outage.reset()
+            self._stop_awaiting_hosts()
             why = self._for_placement.overdue(
                 f"the job to be placed: {job['reason']}", quietly=True
             )
         else:
-            for wait in (self._for_hosts, self._for_outage, self._for_placement):
-                wait.reset()
+            self._stop_awaiting_hosts()
+            self._for_placement.reset()
             self._announce_role(client, job)
             return
         if why:
             with self._calls.knowledge() as state:
                 state.end(End(FAILED_EXIT, why))
             raise Ended(FAILED_EXIT, why)
+
+    def _stop_awaiting_hosts(self) -> None:
+        for wait in (self._for_hosts, self._for_outage, self._for_coordinator):
+            wait.reset()
+        with self._calls.knowledge() as state:
+            state.awaited = ()
 
     def _missing_hosts(self, job: JobView) -> str:
         """Describe the hosts without which the job cannot train, or return an empty string."""
