@@ -40,6 +40,7 @@ from distroml.spec.fields.job import (
     OptionValue,
 )
 from distroml.spec.fields.sections import (
+    FEW_HOSTS,
     MAX_HOSTS,
     MAX_SCRIPT_RANKS,
     MAX_WORKERS,
@@ -61,6 +62,7 @@ from distroml.spec.strategies import with_plain_compression
 
 __all__ = [
     "DATASET_OPTIONS",
+    "FEW_HOSTS",
     "MAX_COMMAND_CHARACTERS",
     "MAX_HOSTS",
     "MAX_OPTIONS",

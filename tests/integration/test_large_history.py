@@ -14,13 +14,13 @@ import pytest
 
 from distroml.client import AsyncClient
 from distroml.local_cluster import LocalCluster
-from distroml.runtime.history.placement import MAX_NODES_KEEPING_ALL
+from distroml.spec import FEW_HOSTS
 from tests.integration.conftest import StartCluster
 from tests.integration.jobs import SLOW_NODES, endless_spec
 
 pytestmark = pytest.mark.slow
 
-LEARNERS = MAX_NODES_KEEPING_ALL + 1 - 3
+LEARNERS = FEW_HOSTS + 1 - 3
 
 
 async def holders(cluster: LocalCluster, job_id: str) -> set[str]:

@@ -23,7 +23,7 @@ from distroml.launcher.rendezvous.roster import named
 from distroml.launcher.rendezvous.transport.calls import StatusExchange
 from distroml.launcher.rendezvous.transport.pace import Pace
 from distroml.launcher.rendezvous.waits import Wait
-from distroml.runtime.history.placement import MAX_NODES_KEEPING_ALL
+from distroml.spec import FEW_HOSTS
 
 if TYPE_CHECKING:
     from distroml.client.blocking import Client
@@ -223,7 +223,7 @@ class Member(Cluster):
     @property
     def _is_large(self) -> bool:
         """Whether the local node has only its own ranks' reports, and must fetch the others when it is asked."""
-        return max(self._run().size, len(self._census)) > MAX_NODES_KEEPING_ALL
+        return max(self._run().size, len(self._census)) > FEW_HOSTS
 
     @property
     def _look_s(self) -> float:

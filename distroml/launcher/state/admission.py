@@ -10,7 +10,7 @@ import hashlib
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from distroml.common.text.quantities import numbered
 from distroml.errors import Conflict, StoreError
@@ -34,10 +34,8 @@ from distroml.runtime.checkpoint.kept.ledger import UNKNOWN
 from distroml.runtime.checkpoint.kept.ownership import Hosts
 from distroml.runtime.checkpoint.kept.survey import Survey, survey
 from distroml.runtime.storage.stores.interface import ProbingStore
+from distroml.spec import FEW_HOSTS
 from distroml.spec.frameworks.torchrun import Line
-
-FEW_HOSTS: Final = 16
-"""The largest MAX of ``--nnodes`` with which every host checks the directory itself."""
 
 
 class Admitted(NamedTuple):

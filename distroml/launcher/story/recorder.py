@@ -32,6 +32,7 @@ from distroml.launcher.story import copies
 from distroml.model.nodes.names import host_of
 from distroml.runtime.control.masking import Mask
 from distroml.security.secret_values import Secrets, values_in
+from distroml.spec import FEW_HOSTS
 from distroml.spec.frameworks.torchrun import Line
 
 if TYPE_CHECKING:
@@ -130,7 +131,7 @@ class Recorder:
         if line.log_dir and log_root is not None:
             named.append(copies.in_logs(line.log_dir, log_root))
         name = format.new_name(self._launcher.started_at, cluster.key, secrets.token_hex(4))
-        is_large = max(cluster.rank_counts or [0]) > short.FEW_HOSTS * host.ranks
+        is_large = max(cluster.rank_counts or [0]) > FEW_HOSTS * host.ranks
         self._copies = copies.Copies(name, named, host.environ, is_large=is_large)
         self._keepers: list[str] | None = [] if is_large else None
         """The hosts that keep the whole record, or None once this is one of them."""
@@ -233,7 +234,7 @@ class Recorder:
         """
         if self._keepers is None:
             return
-        is_keeper = 0 < hosts_of(job) <= short.FEW_HOSTS
+        is_keeper = 0 < hosts_of(job) <= FEW_HOSTS
         if not is_keeper and self._ending is None and (listed := self._get(VOTERS)):
             voters = [voter["name"] for voter in listed["voters"]]
             is_keeper = self._node in voters

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from distroml.model.levels import Feature
-
-MAX_NODES_KEEPING_ALL: Final = 16
-"""The largest cluster in which every node stores all history. In larger ones, only voters do."""
+from distroml.spec import FEW_HOSTS
 
 
 class Placement(NamedTuple):
@@ -24,7 +22,7 @@ class Placement(NamedTuple):
     @property
     def only_voters(self) -> bool:
         """Whether only voters store all history, while learners store just the records of their own ranks."""
-        return self.level >= Feature.HISTORY_PLACEMENT and self.nodes > MAX_NODES_KEEPING_ALL
+        return self.level >= Feature.HISTORY_PLACEMENT and self.nodes > FEW_HOSTS
 
     def keeps_all(self, node: str) -> bool:
         return node in self.voters or not self.only_voters

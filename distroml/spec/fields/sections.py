@@ -16,6 +16,8 @@ MAX_WORKERS: Final = 1024
 MAX_SCRIPT_RANKS: Final = 8192
 MAX_HOSTS: Final = 1280
 """The most hosts of one job at a time, including those that wait as spares."""
+FEW_HOSTS: Final = 16
+"""The most hosts of which each may hear of all others. A cluster or run with more is large: only some of its hosts do."""
 MAX_COPIES: Final = 4
 MAX_INTERVAL_STEPS: Final = 1_000_000
 MAX_ROUND_STEPS: Final = 2000

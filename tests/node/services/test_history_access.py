@@ -18,9 +18,10 @@ from distroml.node.services.history_view import HistoryView
 from distroml.runtime.history import forwarding
 from distroml.runtime.history.log_pages import LogRequest
 from distroml.runtime.history.newest import Newest
-from distroml.runtime.history.placement import MAX_NODES_KEEPING_ALL, Placement
+from distroml.runtime.history.placement import Placement
 from distroml.runtime.history.records import encode_log
 from distroml.runtime.history.storage.store import HistoryStore
+from distroml.spec import FEW_HOSTS
 from tests.runtime.history.histories import JOB, key, lines, metric
 
 VOTERS = "abc"
@@ -83,7 +84,7 @@ class World:
     """Three voters with the same history, of which ``a`` leads, and a learner ``x`` with none."""
 
     def __init__(self, directory, seed=0, loss=0.0):
-        self.chance, self.loss, self.nodes = random.Random(seed), loss, MAX_NODES_KEEPING_ALL + 1
+        self.chance, self.loss, self.nodes = random.Random(seed), loss, FEW_HOSTS + 1
         self.down, self.frozen, self.starting, self.behind = set(), set(), set(), set()
         self.handlers, self.sent = {}, []
         self.stores = {name: HistoryStore(directory / name) for name in VOTERS + "x"}
@@ -221,7 +222,7 @@ async def test_a_follower_gets_each_line_once_while_voters_and_sizes_change(tmp_
             world.record(key(7), [encode_log(number, str(number))], at=VOTERS + "x")
             if number % 5 == 0:
                 world.down = {world.chance.choice(VOTERS)}
-                world.nodes = MAX_NODES_KEEPING_ALL + (world.chance.random() < 0.8)
+                world.nodes = FEW_HOSTS + (world.chance.random() < 0.8)
             await asyncio.sleep(0.7)
 
     writing = asyncio.create_task(write())

@@ -10,16 +10,15 @@ from distroml.model import levels
 from distroml.model.reports import NodeReport
 from distroml.node.services.report_demand import KEEP_S, ReportDemand
 from distroml.runtime.coordinator.monitoring.observations import Observations
-from distroml.runtime.history.placement import MAX_NODES_KEEPING_ALL, Placement
+from distroml.runtime.history.placement import Placement
+from distroml.spec import FEW_HOSTS
 from tests.builders import Log, node
 
 
 class Scene:
     """The learner x, beside the voter v and the learner y."""
 
-    def __init__(
-        self, *, is_launched=True, nodes=MAX_NODES_KEEPING_ALL + 1, is_current=True, reads=False
-    ):
+    def __init__(self, *, is_launched=True, nodes=FEW_HOSTS + 1, is_current=True, reads=False):
         self.now_s, self.asked, log = 0.0, 0, Log()
         for name in "vxy":
             log.ok(node(name))
@@ -46,7 +45,7 @@ class Scene:
     [
         ({}, False),
         ({"nodes": 0, "is_current": False}, False),
-        ({"nodes": MAX_NODES_KEEPING_ALL}, True),
+        ({"nodes": FEW_HOSTS}, True),
         ({"is_launched": False}, True),
         ({"reads": True}, True),
     ],

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 
 from distroml.errors import Unavailable
-from distroml.runtime.history.placement import MAX_NODES_KEEPING_ALL
+from distroml.spec import FEW_HOSTS
 
 
 @dataclass(frozen=True, eq=False)
@@ -139,7 +139,7 @@ class Api:
         if (job := self._launcher.job) is None:
             return None
         own = job.hosts & {self._launcher.name}
-        shown = own if self._launcher.status.run.size > MAX_NODES_KEEPING_ALL else job.working
+        shown = own if self._launcher.status.run.size > FEW_HOSTS else job.working
         return {
             "status": "RUNNING" if job.working else "RECOVERING",
             "generation": job.generation,

@@ -20,6 +20,7 @@ from distroml.runtime.script.inside.restore.rollback import plans
 from distroml.runtime.script.inside.restore.rollback.kept.wire import Resumed
 from distroml.runtime.script.worker.memory.listener import Node
 from distroml.runtime.script.worker.memory.writing import Destination
+from distroml.spec import FEW_HOSTS
 from tests.sim.states.clock import Clock, modules_of
 from tests.sim.states.store import Store
 
@@ -138,7 +139,7 @@ class Run:
         world.runs += 1
         self.world, self.key, self.generation, self.ranks = world, f"run {world.runs}", 1, ranks
         self._replicas, self._tensors = replicas, tensors
-        most = max(hosts, admission.FEW_HOSTS + 1)
+        most = max(hosts, FEW_HOSTS + 1)
         self.line = _line_of(f"--nnodes {hosts}:{most} --state-dir {PLACE} {words}")
         self.hosts = [Host(self, index) for index in range(hosts)]
 

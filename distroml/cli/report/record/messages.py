@@ -6,8 +6,8 @@ from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
 from distroml.cli.report.record.format import Launcher
-from distroml.cli.report.record.short import FEW_HOSTS
 from distroml.common.text.losses import kind_of
+from distroml.spec import FEW_HOSTS
 
 SAME_MESSAGE_S: Final = 10.0
 """The time within which equal messages of a few hosts count as one."""

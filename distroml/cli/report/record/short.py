@@ -7,8 +7,6 @@ from typing import Any, Final
 
 from distroml.cli.report.verdicts import MAX_EVIDENCE_LINES
 
-FEW_HOSTS: Final = 16
-"""The most hosts of a run in which each writes the whole record. In a larger one, only the voters do."""
 MAX_INCIDENTS: Final = 6
 """The first incident and the last ones, as in a summary."""
 MAX_SAID_CHARACTERS: Final = 6000

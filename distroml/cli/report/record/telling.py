@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
 from distroml.cli.report.record.format import Launcher, Record
 from distroml.cli.report.record.messages import Message, messages_of
-from distroml.cli.report.record.short import FEW_HOSTS
 from distroml.cli.report.summary import (
     after_step,
     checked_text,
@@ -25,6 +24,7 @@ from distroml.cli.terminal import log_line
 from distroml.common.text.printable import printable
 from distroml.common.text.quantities import counted, duration, first_of
 from distroml.model.nodes.names import in_users_words
+from distroml.spec import FEW_HOSTS
 
 if TYPE_CHECKING:
     from distroml.client.types import IncidentView

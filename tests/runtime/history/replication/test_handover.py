@@ -10,13 +10,13 @@ from pathlib import Path
 import pytest
 
 from distroml.model.levels import Feature
-from distroml.runtime.history.placement import MAX_NODES_KEEPING_ALL
 from distroml.runtime.history.records import StreamKey
 from distroml.runtime.history.replication import handover, service, sync
 from distroml.runtime.history.storage.limits import HistoryLimits
+from distroml.spec import FEW_HOSTS
 from tests.runtime.history.histories import JOB, Cluster, content, key, lines, originate
 
-LARGE = MAX_NODES_KEEPING_ALL + 1
+LARGE = FEW_HOSTS + 1
 
 
 def large(directory: Path, voters: str = "abc", learners: str = "xy", **more) -> Cluster:
