@@ -151,7 +151,7 @@ class SnapshotsInReplay(Training):
         super().__init__(directory, rank_info, every, meeting)
         self._reports = reports
         if recorder := log.rank().undo_log(rank_info.generation):
-            self._files = _SetupFiles(recorder, self.agree)
+            self._files = _SetupFiles(recorder, self.agree, rank_info)
             self._keep_tallies()
 
     @property

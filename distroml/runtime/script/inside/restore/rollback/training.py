@@ -213,7 +213,7 @@ class Training:
         """Whether the last attempt at a snapshot was refused for its weights, which all ranks then know."""
         self._background = BackgroundSaves(log.rank().is_saving_in_background)
         recorder = log.rank().undo_log(rank_info.generation)
-        self._files = None if recorder is None else Files(recorder, self.agree)
+        self._files = None if recorder is None else Files(recorder, self.agree, rank_info)
         self._keeping = keeping.connect(rank_info, self._snapshots, self._peers)
         self._keep_tallies()
         self.source = "memory"

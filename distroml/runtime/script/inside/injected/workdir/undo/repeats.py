@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 
 MAX_JOURNAL_ROWS = 5000
 """The rows after which a journal begins a second file. The one before that is dropped."""
+MAX_CHECKED = 256
+"""The most removed paths that a rank looks for. With more, as when each of many ranks removes some, all count as still gone."""
 _LIST, _SUFFIX = "done", ".done"
 _REMOVING = (events.REMOVE, events.RMDIR, events.REMOVE_TREE)
 
@@ -104,7 +106,9 @@ class Repeats:
 
     def __init__(self, done: Iterable[Done] = (), step: int = 0) -> None:
         rows = list(done)
-        self._gone = {path for path, _, left in rows if left is None and not os.path.lexists(path)}
+        self._gone = {path for path, _, left in rows if left is None}
+        if len(self._gone) <= MAX_CHECKED:
+            self._gone = {path for path in self._gone if not os.path.lexists(path)}
         self._made = {path: left for path, at, left in rows if left is not None and at >= step}
         self._steps = {path: at for path, at, left in rows if left is not None and at >= step}
 

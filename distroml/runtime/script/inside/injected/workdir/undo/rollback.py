@@ -336,7 +336,7 @@ def end(run: Run, rank: int | None = None, *, has_failed: bool = False) -> list[
         for segment in own:
             segment.discard()
         for name in (TALLIES, LISTS):
-            shutil.rmtree(os.path.join(root, name), ignore_errors=True)
+            segments.remove_together(os.path.join(root, name))
         if not segments.segments_in(root):
             discard(root)
     Aside(run, "", 0, is_external=True).drop_all_repeated()

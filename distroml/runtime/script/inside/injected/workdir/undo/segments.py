@@ -283,6 +283,14 @@ def discard_marks(root: str) -> None:
         os.rmdir(root)
 
 
+def remove_together(directory: str) -> None:
+    """Remove a directory of files, as all ranks may do at once. Each stops at the first file that another has removed."""
+    with contextlib.suppress(OSError):
+        for name in sorted(os.listdir(directory)):
+            os.unlink(os.path.join(directory, name))
+        os.rmdir(directory)
+
+
 def append(path: str, values: Iterable[object]) -> None:
     """Add lines of JSON to a file with one write. Each begins anew, since a full disk may have cut the last one short."""
     data = "".join(f"\n{json.dumps(value)}" for value in values).encode() + b"\n"

@@ -35,6 +35,8 @@ class Cutter:
     ) -> None:
         self._recorder, self._before, self._now = recorder, before, now
         self._before_cut = before_cut
+        self.taken_back: set[str] = set()
+        """The logs for which some rank has called ``before_cut``."""
 
     def rewind(
         self,
@@ -117,7 +119,9 @@ class Cutter:
         if is_proven or self._is_own(path, size, end):
             self._recorder.aside.keep_end(path, size, end)
             if os.path.getsize(path) == end > size:
-                self._before_cut(path, tallies.since(self._now, self._before, path))
+                if path not in self.taken_back:
+                    self._before_cut(path, tallies.since(self._now, self._before, path))
+                    self.taken_back.add(path)
                 os.truncate(path, size)
         return os.path.getsize(path) <= size
 

@@ -33,7 +33,7 @@ from distroml.runtime.script.inside.restore.rollback.files import leftovers, log
 from distroml.runtime.script.inside.restore.rollback.files.continuing import Start, Trained
 from distroml.runtime.script.inside.restore.rollback.files.cutting import Cutter
 from distroml.runtime.script.inside.restore.rollback.files.logs import Log, RankLogs
-from distroml.runtime.script.inside.restore.rollback.files.records import Done, Records
+from distroml.runtime.script.inside.restore.rollback.files.records import Done, Records, done_since
 from distroml.runtime.script.inside.restore.rollback.network.peers import union
 from distroml.runtime.script.inside.state.edits.places import Places
 from distroml.runtime.script.inside.state.variables.changes import adopted_names
@@ -41,6 +41,7 @@ from distroml.runtime.script.inside.state.variables.changes import adopted_names
 if TYPE_CHECKING:
     from distroml.runtime.script.inside.injected.workdir.undo.recorder import Recorder
     from distroml.runtime.script.inside.injected.workdir.undo.verdicts import Save, Verdict
+    from distroml.runtime.script.inside.restore.rollback.plans import RankInfo
     from distroml.runtime.script.inside.state.logs.ends import End
 
 MAX_WARNINGS = 32
@@ -86,8 +87,11 @@ class Facts(NamedTuple):
     made: set[str]
     """The paths that the ranks' present setup has made."""
     before: dict[str, dict[int, tallies.Amount]]
-    now: dict[str, dict[int, tallies.Amount]]
-    """The tallies at the snapshot, and those that the nodes have now."""
+    """The tallies at the snapshot."""
+    starts: set[tuple[str, int]]
+    """The runs and generations in which those began."""
+    cutters: dict[str, int]
+    """For each log, the rank that cuts it first."""
     changed: set[str]
     first_setups: set[tuple[int, int]]
     emptied: set[str]
@@ -97,13 +101,13 @@ class Facts(NamedTuple):
 class Files:
     """A rank's undo log and logs. All ranks make the same calls. No trouble with a file fails the script."""
 
-    def __init__(self, recorder: Recorder, agree: Agree) -> None:
-        self._recorder, self._agree = recorder, agree
+    def __init__(self, recorder: Recorder, agree: Agree, rank_info: RankInfo) -> None:
+        self._recorder, self._agree, self._rank = recorder, agree, rank_info.rank
         self._logs = RankLogs(recorder)
         self._interval = self._taken = 0
         """The numbers of the present interval, and of the last snapshot that this process has taken."""
         self._has_resumed = False
-        self._records, self._done = Records(recorder), list[Done]()
+        self._records, self._done = Records(recorder, rank_info), list[Done]()
         self._trained_ns, self._settled = time.time_ns(), 0
 
     def keep_tallies_in(self, state_directory: str) -> None:
@@ -162,9 +166,10 @@ class Files:
     def end(self) -> None:
         """Drop what a recovery has set aside, as far as the training has written it again."""
         with self._recorder.unseen(), suppress(OSError):
-            if self._recorder.aside.listed():
+            if listed := self._recorder.aside.listed():
                 self._logs.flush()
-                self._recorder.aside.drop_all_repeated()
+                for path in {path for path, *_ in listed}:
+                    self._recorder.aside.drop_repeated(path, is_final=True)
 
     def stop(self) -> None:
         """Record no more, since no snapshot will be used."""
@@ -242,7 +247,8 @@ class Files:
             saved = self._seen_from(start, saved, paths) if is_kept else saved
             own = self._facts(start, saved, paths, directory)._replace(emptied=emptied)
             facts: Facts = self._agree(own, _merged)
-            roots, cutter = self._chosen(facts.roots), self._cutter(facts, former)
+            roots = self._chosen(facts.roots)
+            cutter = self._cutter(facts, saved, roots, former)
             warnings += [warning for root in roots for warning in moves.finish(root)]
             since = max(facts.first_setups) if is_kept else saved.moment
             undo = Rollback(recorder.run, roots, recorder.aside, since, is_of_setups=is_kept)
@@ -267,7 +273,16 @@ class Files:
             def is_alone(path: str) -> bool:
                 return not is_kept or (path in facts.emptied and not has_proof)
 
-            warnings += cutter.rewind(saved.logs, handles, facts.ends, facts.made, is_alone)
+            # One rank goes first, or all that share a log would copy its end and take back its tallies.
+            for is_first in (True, False):
+                some = [
+                    log
+                    for log in saved.logs
+                    if (facts.cutters[log.end.path] == self._rank) == is_first
+                ]
+                warnings += cutter.rewind(some, handles, facts.ends, facts.made, is_alone)
+                if is_first:
+                    cutter.taken_back = self._agree(cutter.taken_back, union)
             self._discard(roots)
             # The root may have been in a new folder.
             folders.merge(moved, facts.removed, lambda path: False, recorder.aside)
@@ -303,7 +318,7 @@ class Files:
             is_left_behind = path != old and not os.path.exists(path)
             return is_reached and not (is_written_there or is_left_behind or start.is_others(path))
 
-        journaled = self._records.done_since(saved.trained_ns[1]) if any(saved.trained_ns) else []
+        journaled = self._journaled_since(saved.trained_ns[1]) if any(saved.trained_ns) else []
         return saved._replace(
             logs=[
                 Log(msgspec.structs.replace(end, path=here(end.path)))
@@ -320,15 +335,34 @@ class Files:
             ),
         )
 
-    def _cutter(self, facts: Facts, former: dict[str, str]) -> Cutter:
-        """Return the cutter for logs that had the ``former`` paths at the snapshot."""
+    def _journaled_since(self, since_ns: int) -> list[Done]:
+        journaled = self._records.journaled(self._agree(since_ns, min))
+        return done_since(self._agree(journaled, union), since_ns)
+
+    def _cutter(
+        self, facts: Facts, saved: Saved, roots: list[str], former: dict[str, str]
+    ) -> Cutter:
+        """Return the cutter for logs that had the ``former`` paths at the snapshot. This rank reads the tallies in ``roots``."""
+        copies = self._records.counted()
+        for root in roots:
+            copies |= tallies.read(os.path.join(root, segments.TALLIES))
+        oldest = dict(sorted(facts.starts, reverse=True))
+        own = tallies.read(self._recorder.run.own, oldest.get(self._records.run_id, 0))
+        # A copy on a shared file system may lag behind the node's own.
+        counted = self._agree(copies, union) | self._agree(own, union)
+        now = {name: counted[name] for name in counted if not _is_before(name, saved, oldest)}
+        before = {name: facts.before[name] for name in facts.before if name in counted}
 
         def before_cut(path: str, names: Collection[str]) -> None:
-            self._records.take_back({path, former.get(path, path)}, names, facts.before)
+            self._records.take_back({path, former.get(path, path)}, names, before)
 
         renames = {old: new for new, old in former.items()}
-        before, now = (tallies.renamed(amounts, renames) for amounts in (facts.before, facts.now))
-        return Cutter(self._recorder, before, now, before_cut)
+        return Cutter(
+            self._recorder,
+            tallies.renamed(before, renames),
+            tallies.renamed(now, renames),
+            before_cut,
+        )
 
     def _merge_folders(
         self, start: Start, undo: Rollback, facts: Facts, trained: Trained
@@ -432,17 +466,15 @@ class Files:
         if start.may_differ:  # a name with another number may be the user's choice
             pairs = [pair for pair in pairs if len({*map(folders.undated, pair)}) == 1]
         pairs += adopted_names
-        now = self._records.counted()
-        now |= tallies.read(os.path.join(recorder.folder, recorder.run.name, segments.TALLIES))
-        now |= tallies.read(recorder.run.own, _oldest_generation(saved, self._records.run_id))
         return Facts(
             roots=self._roots() | set(saved.roots),
             renames={rename for pair in pairs for rename in folders.renames_between(*pair)},
             removed=set(saved.removed),
             ends={(end.path, end.size, end.tail[-logs.LAST_BYTES :]) for end, *_ in saved.logs},
             made=set(recorder.log.made),
-            before={saved.tally: saved.counts} if saved.tally in now else {},
-            now={name: now[name] for name in now if not _is_before(name, saved)},
+            before={saved.tally: saved.counts} if saved.counts else {},
+            starts={tallies.start_of(saved.tally)},
+            cutters=dict.fromkeys(lost, self._rank),
             changed={*saved.changed, *saved.removed, *saved.saves, *lost},
             first_setups={recorder.run.first_setup()},
             emptied=set(),
@@ -518,15 +550,10 @@ def _has_removed_in_setup(undo: Rollback) -> bool:
     return any(entry.is_setup and entry.change.kind == segments.REMOVED for entry in undo.entries)
 
 
-def _oldest_generation(saved: Saved, run: str) -> int:
-    """Return the first generation of a run whose tallies a snapshot needs."""
-    return tallies.start_of(saved.tally)[1] if saved.tally.startswith(f"{run}-") else 0
-
-
-def _is_before(tally: str, saved: Saved) -> bool:
-    """Return whether the process of a tally had ended before a snapshot."""
+def _is_before(tally: str, saved: Saved, oldest: dict[str, int]) -> bool:
+    """Return whether the process of a tally had ended before a snapshot, whose ``oldest`` generations are given by run."""
     run, generation = tallies.start_of(tally)
-    return run in saved.earlier_runs or generation < _oldest_generation(saved, run)
+    return run in saved.earlier_runs or generation < oldest.get(run, 0)
 
 
 def _named_paths(folder: str) -> set[str]:

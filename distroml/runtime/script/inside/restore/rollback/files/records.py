@@ -8,24 +8,33 @@ from collections.abc import Collection, Iterable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from distroml.runtime.script.inside.injected.workdir.undo import repeats, tallies
+from distroml.runtime.script.inside.injected.workdir.undo import repeats, segments, tallies
 from distroml.runtime.script.inside.injected.workdir.undo.recording import ownership
+from distroml.spec import FEW_HOSTS
 
 if TYPE_CHECKING:
     from distroml.runtime.script.inside.injected.workdir.undo.recorder import Recorder
+    from distroml.runtime.script.inside.restore.rollback.plans import RankInfo
 
 MAX_KEPT_RUNS = 4
 """How many runs' records stay in a state directory."""
 MAX_DONE = 2048
 Done = tuple[str, int, Any]
 """A ``repeats.Done`` of plain values."""
+Journaled = dict[tuple[int, str, int], Any]
+"""What changes have left, by their time, path and step."""
 
 
 class Records:
-    """One rank's access to the records. There are none until ``begin``."""
+    """One rank's access to the records. There are none until ``begin``.
 
-    def __init__(self, recorder: Recorder) -> None:
+    Each process may have some. So only the first rank of each host reads them, and in a large run only rank 0.
+    """
+
+    def __init__(self, recorder: Recorder, rank_info: RankInfo) -> None:
         self._recorder, self._top = recorder, ""
+        rank, nodes = rank_info.rank, rank_info.nodes
+        self._reads = rank == (nodes.index(nodes[rank]) if len({*nodes}) <= FEW_HOSTS else 0)
         self.run_id = os.path.basename(recorder.run.directory)
         self.earlier_runs: tuple[str, ...] = ()
 
@@ -37,40 +46,41 @@ class Records:
         recorder = self._recorder
         self._top = os.path.join(state_directory, ownership.RECORDS)
         with recorder.unseen(), suppress(OSError):
-            runs = sorted(self._directories(), key=os.path.getmtime)
-            for old in runs[:-MAX_KEPT_RUNS]:
-                shutil.rmtree(old, ignore_errors=True)
+            runs = self._directories()
             self.earlier_runs = tuple({*map(os.path.basename, runs)} - {self.run_id})
+            for old in sorted(runs * self._reads, key=os.path.getmtime)[:-MAX_KEPT_RUNS]:
+                shutil.rmtree(old, ignore_errors=True)
         recorder.tally.copy_to(own := os.path.join(self._top, self.run_id))
         recorder.calls.journal.begin(own, recorder.tally.name)
         recorder.keep_creations_in(own)
 
     def inherit(self) -> None:
         """Take over what the earlier runs have made, for a run that continues from their state."""
-        if self._top and os.environ.get("LOCAL_RANK", "0") == "0":
+        if self._top and self._reads:
             self._recorder.creations.add(ownership.inherited(self._recorder.owned()))
 
     def discard_own(self) -> None:
         """Remove the records of a run that has not trained, which would push out those that the state needs."""
         if self._top:
-            shutil.rmtree(os.path.join(self._top, self.run_id), ignore_errors=True)
+            segments.remove_together(os.path.join(self._top, self.run_id))
             with suppress(OSError):
                 os.rmdir(self._top)
 
     def counted(self) -> dict[str, dict[int, tallies.Amount]]:
+        """Return this rank's share of the tallies."""
         found: dict[str, dict[int, tallies.Amount]] = {}
-        for directory in self._directories():
+        for directory in self._directories() if self._reads else ():
             found |= tallies.read(directory)
         return found
 
-    def done_since(self, since_ns: int) -> list[Done]:
-        """Return the first things that training has removed and made after a time, oldest first."""
+    def journaled(self, since_ns: int) -> Journaled:
+        """Return this rank's share of the first things that training has removed and made after a time."""
         rows = []
-        for directory in self._directories():
+        for directory in self._directories() if self._reads else ():
             with suppress(OSError):
                 rows += repeats.journaled(directory, since_ns)
         rows.sort(key=lambda row: row[0])
-        return [(path, step, left) for _, path, step, left in rows[:MAX_DONE]]
+        return {(at_ns, path, step): left for at_ns, path, step, left in rows[:MAX_DONE]}
 
     def take_back(
         self, paths: Iterable[str], names: Collection[str], before: tallies.Tallies
@@ -87,3 +97,9 @@ class Records:
         with suppress(OSError):
             return [os.path.join(self._top, name) for name in os.listdir(self._top)]
         return []
+
+
+def done_since(journaled: Journaled, since_ns: int) -> list[Done]:
+    """Return the changes from a time on, oldest first."""
+    rows = sorted(journaled.items(), key=lambda row: row[0][0])
+    return [(path, step, left) for (at_ns, path, step), left in rows if at_ns >= since_ns]

@@ -58,7 +58,7 @@ class Start:
         recorder, first = self._recorder or self.record(), 0
         if self._view:
             self._view.end()
-        files = Files(recorder, lambda value, combine: combine([value]))
+        files = Files(recorder, self._run.agree, self._run.rank_info)
         if self._run.state.is_dir():
             files.keep_tallies_in(str(self._run.state))
         self.may_die("setup")
@@ -98,6 +98,7 @@ class Start:
         with callers.Unseen():
             draft.write_bytes(pickle.dumps((step, vars(self.variables), files.capture())))
             draft.replace(self._run.snapshot)
+        self._run.agree(True, all)
         files.after_snapshot(is_taken=True, follows_failure=False)
 
     def record(self):
@@ -122,6 +123,8 @@ class Run:
         self.node, self.snapshot = self.directory, self.directory / "snapshot"
         self._output, self._has_failed = self.directory / "output", False
         self.state, self.places, self.changed = place / "state", Places(), ()
+        self.rank_info = SimpleNamespace(rank=0, nodes=(0,))
+        self.agree = lambda value, combine: combine([value])
         self.hides_files = False
         """Whether restarts are second setups."""
         self.failing = ()
@@ -182,6 +185,11 @@ class Run:
 
     def start(self, *kills):
         """Run the script until it ends, or up to a place or a file operation in ``kills``. Return its exit code."""
+        self.prepare()
+        return self.wait(self.fork(*kills))
+
+    def prepare(self):
+        """Do what the worker does before a start."""
         self._generation += 1
         undo_log = segments.Run(str(self.node))
         undo_log.remove_links()
@@ -195,14 +203,19 @@ class Run:
         )
         with self._output.open("a") as output:
             output.writelines(f"distroml: {text.replace(f'{self.folder}/', '')}\n" for text in said)
+
+    def fork(self, *kills):
         with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
             pid = os.fork()
         if not pid:
             self._be_the_script(kills)
+        return pid
+
+    def wait(self, pid):
         code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
         self._has_failed = code == FAILED
         if code == 0:
-            rollback.end(undo_log)
+            rollback.end(segments.Run(str(self.node)))
         return code
 
     def finish(self, *kills):
