@@ -44,6 +44,7 @@ class Lone:
         image: LogImage | None = None,
         snapshot: Snapshot | None = None,
         settings: RaftSettings | None = None,
+        first_entry: bytes | None = None,
     ) -> None:
         self.now = 100.0
         self.ledger = Ledger()
@@ -56,6 +57,7 @@ class Lone:
             recovered=Recovered(image or blank_image(), snapshot, []),
             clock=lambda: self.now,
             rng=random.Random(7),
+            first_entry=lambda: first_entry,
         )
         self.first = self.turn(lambda: [self.core.set_link(p, True) for p in voters if p != "a"])
         self.last: Turn = self.first

@@ -218,6 +218,12 @@ class RaftLog:
         """Whether the log has never had an entry or a Raft snapshot."""
         return self.last_index == FIRST_INDEX
 
+    @property
+    def has_had_commands(self) -> bool:
+        """Whether the log has a command for the state machine, or a Raft snapshot."""
+        commands = (command for command, *_ in self.entries if command[:1] == REGULAR)
+        return self.anchor_index > FIRST_INDEX or any(commands)
+
     def term_at(self, index: int) -> int | None:
         """Return the term of the entry at `index`, or None if it is outside the log."""
         position = index - self.anchor_index

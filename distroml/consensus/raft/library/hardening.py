@@ -285,7 +285,6 @@ class HardenedRaft(Elections, Following, Reconfiguration, syncobj.SyncObj):  # t
 
     def _SyncObj__onBecomeLeader(self) -> None:  # noqa: N802
         self.reset_progress()
-        founds = self._founding()
         if self.is_unanimous(self.votes_again) or not self.log.proven:
             self._prove_electors()
         self.incoming.discard()
@@ -294,7 +293,8 @@ class HardenedRaft(Elections, Following, Reconfiguration, syncobj.SyncObj):  # t
             self.next_index[node], self.match_index[node] = self.log.last_index + 1, 0
         super()._SyncObj__onBecomeLeader()
         self.journal.no_op = NO_OP
-        if founds and (entry := self._first_entry()) is not None:
+        # Not only the founder, which may have been deposed before a majority had the entry.
+        if not self.log.has_had_commands and (entry := self._first_entry()) is not None:
             self.submissions.insert(0, entry)
 
     def _prove_electors(self) -> None:

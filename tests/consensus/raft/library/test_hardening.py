@@ -404,3 +404,14 @@ def test_only_the_leader_accepts_entries() -> None:
         node.core.check_append(b"x")
     node.submit(b"x")
     assert node.raft.log.last_index == 1
+
+
+@pytest.mark.parametrize("last", [1, 2], ids=["no command", "a command"])
+def test_a_later_leader_makes_the_first_entry_if_the_founders_was_lost(last: int) -> None:
+    """A founder may be deposed between its no-op and that entry, and the cluster would stay at the first level."""
+    founded = image(last, 1)
+    founded.entries.append((b"\x01", last + 1, 1))
+    lone = Lone(image=founded, first_entry=b"first")
+    lone.lead()
+    commands = [command for command, *_ in lone.raft.log.entries]
+    assert commands.count(b"\x00first") == (last == 1)
