@@ -234,9 +234,13 @@ def raft_settings(settings: NodeSettings) -> RaftSettings:
 
 def link_limits(settings: NodeSettings) -> LinkLimits:
     """Return the limits of the connections between nodes."""
-    idle_s = settings.link_timeout_ms / 1000
+    idle_s, usual = settings.link_timeout_ms / 1000, LinkLimits()
+    # A voter that all hosts dial at once would otherwise drop them before their turn, and they would dial again.
+    patience = max(1.0, idle_s / usual.idle_timeout_s)
     return LinkLimits(
-        idle_timeout_s=idle_s, frame_timeout_s=max(idle_s, LinkLimits().frame_timeout_s)
+        idle_timeout_s=idle_s,
+        handshake_timeout_s=patience * usual.handshake_timeout_s,
+        frame_timeout_s=max(idle_s, usual.frame_timeout_s),
     )
 
 

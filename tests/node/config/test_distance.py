@@ -7,7 +7,7 @@ import pytest
 from bench.distant_cluster import manual_flags
 from distroml.consensus.raft.types import RaftSettings
 from distroml.errors import ConfigError
-from distroml.node.config.checked import detector_settings, load, raft_settings
+from distroml.node.config.checked import detector_settings, link_limits, load, raft_settings
 from distroml.node.config.distance import too_far
 from distroml.node.config.settings import NodeSettings
 from distroml.runtime.coordinator.monitoring.failure_detector import DetectorSettings
@@ -20,6 +20,12 @@ def test_without_the_setting_nothing_waits_longer() -> None:
     assert raft.pre_vote_retry_s == usual.pre_vote_retry_s
     assert raft.snapshot_stall_s == usual.snapshot_stall_s
     assert detector_settings(USUAL) == DetectorSettings()
+
+
+def test_a_handshake_may_take_longer_where_a_link_may_be_silent_for_longer() -> None:
+    """All hosts of a run dial the voters at once."""
+    settings = (NodeSettings(link_timeout_ms=ms) for ms in (3000, 5000, 15_000))
+    assert [link_limits(one).handshake_timeout_s for one in settings] == [2.0, 2.0, 6.0]
 
 
 def test_the_manual_gives_what_the_doctor_advises() -> None:
