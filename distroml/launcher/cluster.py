@@ -120,6 +120,11 @@ class Cluster:
     rank_counts: range | None = None
     """The numbers of ranks with which the job may run, if it is not only this host's."""
 
+    @property
+    def is_large(self) -> bool:
+        """Whether the local node has only its own ranks' reports, and must fetch the others when it is asked."""
+        return False
+
     def attach(self, local: LocalHost) -> None:
         """Take the handle on this host's node and ranks. It is called before ``submit``."""
 

@@ -39,7 +39,8 @@ if TYPE_CHECKING:
     from distroml.launcher.state.directory import StateDirectory
 
 CALL_TIMEOUT_S: Final = 2.0
-POLL_S: Final = 0.5
+POLL_S, LARGE_POLL_S = 0.5, 1.0
+"""How often the job is polled. The ranks of a large run wait for whichever host a poll delays."""
 URGENT_POLL_S, URGENT_S = 0.05, 1.0
 """How often and for how long the job is polled after a script has ended."""
 AFTER_NODE_S: Final = 0.01
@@ -172,7 +173,8 @@ class Run:
         """Return the job once it has finished, or None if a warning is to end it."""
         line, urgent_until_s = self._line, 0.0
         is_given = "monitor_interval" in line.given
-        usual_s = max(line.monitor_interval, URGENT_POLL_S) if is_given else POLL_S
+        usual_s = LARGE_POLL_S if self._cluster.is_large else POLL_S
+        usual_s = max(line.monitor_interval, URGENT_POLL_S) if is_given else usual_s
         poll = partial(self._teller.poll, self._client, job_id)
         while (job := poll()) is None or job["finished_at"] is None:
             self._recorder.note(job)

@@ -30,7 +30,7 @@ from distroml.launcher.rendezvous.uniqueness import (
 from distroml.model.nodes.names import host_of
 from distroml.node.config.own_entry import is_wildcard
 from distroml.security.trust import is_loopback
-from distroml.spec import MAX_HOSTS
+from distroml.spec import FEW_HOSTS, MAX_HOSTS
 
 TIDY_S: Final = 1.0
 MAX_RUMORED: Final = 4
@@ -94,6 +94,13 @@ class RendezvousState:
         """The parts of the status whose change other launchers hear of at once, and not at the next call."""
         own = self.status
         return own.end, own.is_leaving, own.has_quorum, own.heir, own.run and own.run.cluster_id
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether this is an ordinary member of a large run that has a quorum, and so has nothing to decide."""
+        own = self.status
+        is_busy = own.votes or own.listens or own.is_leaving or own.end or own.heir or self.error
+        return own.has_quorum and own.crowd > FEW_HOSTS and not is_busy
 
     def contacts(self, now_s: float) -> list[Peer]:
         """Return the launchers that this one has to call, apart from the endpoint."""

@@ -187,9 +187,9 @@ class Member(Cluster):
         generation = self._job["current_generation"] if self._job else None
         if not (generation and self._leader):
             return False
-        if not (self._alive() - self._working if self._is_large else generation.get("spares")):
+        if not (self._alive() - self._working if self.is_large else generation.get("spares")):
             return False
-        if self._is_large:  # the list of all workers is too long for every host to fetch
+        if self.is_large:  # the list of all workers is too long for every host to fetch
             time.sleep(SKEW_S)
         self._refresh(client, is_urgent=True)
         alive = self._alive()
@@ -221,8 +221,7 @@ class Member(Cluster):
         return run
 
     @property
-    def _is_large(self) -> bool:
-        """Whether the local node has only its own ranks' reports, and must fetch the others when it is asked."""
+    def is_large(self) -> bool:
         return max(self._run().size, len(self._census)) > FEW_HOSTS
 
     @property
@@ -240,9 +239,9 @@ class Member(Cluster):
         """Note the job. A new generation may have other hosts, so they are listed again."""
         before, self._job = self._job, job
         is_new = before is None or _stage_of(before) != _stage_of(job)
-        if is_new and self._is_large:
+        if is_new and self.is_large:
             self._refresh(client, is_urgent=True)
-        elif not self._is_large:
+        elif not self.is_large:
             self._note_working()
         with self._calls.knowledge() as state:
             state.update(generation=job["generation"], has_ranks=self._name in self._working)
@@ -276,7 +275,7 @@ class Member(Cluster):
             self._voters = {voter["name"] for voter in voters}
             if leader := next((voter["name"] for voter in voters if voter["leads"]), ""):
                 if is_urgent or leader != had_leader or asked_s >= self._next_census_s:
-                    self._census = Census(client.nodes(brief=self._is_large)["nodes"])
+                    self._census = Census(client.nodes(brief=self.is_large)["nodes"])
                     pause_s = Pace(self._calls.status.crowd).pause_s
                     self._next_census_s = asked_s + pause_s * (2 if self._job else 0.5)
                 self._leader, self._had_quorum = leader, True

@@ -1,4 +1,4 @@
-"""One real voter serves a thousand callers over real sockets, and tells an exit from a goodbye."""
+"""One real voter serves a thousand callers over real sockets, and an ordinary member among them rests."""
 
 import asyncio
 import contextlib
@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from distroml.common.decoders import decode_json
 from distroml.common.host import open_files
 from distroml.launcher.rendezvous import network
-from distroml.launcher.rendezvous.messages import Status
+from distroml.launcher.rendezvous.messages import End, Status
 from distroml.launcher.rendezvous.transport.calls import StatusExchange
 from distroml.launcher.rendezvous.transport.keys import Access
 from distroml.launcher.rendezvous.transport.wire import Channel
@@ -60,6 +60,26 @@ def test_a_voter_with_the_usual_limit_of_open_files_serves_all_hosts():
                 return {number for number in range(CALLERS) if state.has_left(f"m{number}")}
 
         until(lambda: gone() == set(range(1, CALLERS, 2)))
+
+
+def test_a_settled_member_sleeps_until_it_has_news(monkeypatch):
+    monkeypatch.setattr("distroml.launcher.rendezvous.transport.calls.SETTLED_TICK_S", 3600.0)
+    with contextlib.ExitStack() as stack:
+        contact = stack.enter_context(network.bound("127.0.0.1", 0))
+        member = running("ab", "--nnodes 1", voters="a")[1]
+        member.update(crowd=CALLERS)
+        observe(member, "a", 4, hosts=["a", "b", *(f"m{number}" for number in range(CALLERS))])
+        ticks, turns = [], []
+        monkeypatch.setattr(member, "contacts", lambda now_s: ticks.append(now_s) or [])
+        monkeypatch.setattr(StatusExchange, "_attend_endpoint", lambda _: asyncio.Event().wait())
+        calls = StatusExchange(member, Access(KEY, "127.0.0.1"), contact, pytest.fail)
+        stack.callback(calls.close)
+        calls.on_news = lambda: turns.append(calls.status.end)
+        until(lambda: ticks)
+        with calls.knowledge() as state:
+            assert state.is_settled
+            state.end(end := End(0, "finished"))
+        until(lambda: end in turns)
 
 
 if __name__ == "__main__":

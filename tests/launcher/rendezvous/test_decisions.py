@@ -459,7 +459,7 @@ def test_the_pace_follows_the_hosts_that_have_come_and_not_the_maximum():
     assert others[0].pace.pause_s == 0.25
     gather(first, *others, seconds=range(4, 7))
     others[0].advance("", 7, 7)
-    assert others[0].pace.pause_s == 2
+    assert others[0].pace.pause_s == 200 / 64
 
 
 def test_an_observer_is_not_admitted_but_is_told_the_end():

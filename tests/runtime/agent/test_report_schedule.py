@@ -21,7 +21,7 @@ def peers(learners):
 
 @pytest.mark.parametrize(
     ("setting_s", "nodes", "timeout_s", "expected_s"),
-    [(0.2, 3, 3, 0.2), (0.2, 400, 3, 0.4), (0.2, 1000, 3, 0.6), (0.2, 1000, 1.5, 0.3), (1, 1000, 3, 1)],
+    [(0.2, 3, 3, 0.2), (0.2, 16, 3, 0.2), (0.2, 32, 3, 0.4), (0.2, 1000, 3, 0.6), (0.2, 1000, 1.5, 0.3), (1, 1000, 3, 1)],
 )  # fmt: skip
 def test_many_nodes_report_less_often(setting_s, nodes, timeout_s, expected_s):
     assert regular_interval_s(setting_s, nodes, timeout_s) == expected_s

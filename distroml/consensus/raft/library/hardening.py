@@ -148,7 +148,7 @@ class HardenedRaft(Elections, Following, Reconfiguration, syncobj.SyncObj):  # t
         self.learners: dict[str, Any] = {}
         self.progress: dict[Any, Progress] = {}
         self.send_needed = False
-        self.appends: dict[tuple[int, int], Append] = {}
+        self.appends: dict[tuple[int, int, int], Append] = {}
         self.rounds, self.enqueued_commit = LearnerRounds(), 0
         self.leader_pause_s = 0.0
         self.apply_failures = 0
@@ -260,9 +260,8 @@ class HardenedRaft(Elections, Following, Reconfiguration, syncobj.SyncObj):  # t
             # Hazard S16: the library assumes that the leader holds its whole log, including a proof or membership
             # appended in this turn. A sole voter is a majority, so its tick must wait for the write.
             if self.peers or self.log.last_index <= self.log.durable_index:
-                self.conf.leaderFallbackTimeout = (
-                    self.settings.check_quorum_s + self.learner_pause_s
-                )
+                pause_s = self.pause_s(is_learner=False)
+                self.conf.leaderFallbackTimeout = self.settings.check_quorum_s + pause_s
                 super()._onTick(timeToWait)
             return
         # With campaigning removed, this is all that the library's tick does on a non-leader.

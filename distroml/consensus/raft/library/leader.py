@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from distroml.consensus.raft.library.fields import LEADER
 from distroml.consensus.raft.library.learner_rounds import (
     LearnerRounds,
+    busy_s,
     heartbeat_pause_s,
 )
 from distroml.consensus.raft.log import FIRST_INDEX
@@ -82,8 +83,8 @@ class Replication(Rollbacks):
 
     progress: dict[Any, Progress]
     send_needed: bool
-    appends: dict[tuple[int, int], Append]
-    """A cache of `Append` messages by (first index, limit), so that followers share one encoding."""
+    appends: dict[tuple[int, int, int], Append]
+    """A cache of `Append` messages by (first index, limit, pause), so that followers share one encoding."""
     held_at: float
     """The time at which this leader last refreshed the `held` table (see `rollbacks`)."""
     held_is_new: bool
@@ -99,14 +100,13 @@ class Replication(Rollbacks):
     def has_many_learners(self) -> bool:
         return len(self.learners) > FEW_LEARNERS
 
-    @property
-    def learner_pause_s(self) -> float:
-        """The extra time that a node may go without a message.
+    def pause_s(self, *, is_learner: bool) -> float:
+        """Return the extra time that a node may go without a message.
 
-        A learner's heartbeats are that rare. Voters allow it too, because the leader's other work grows with the learners,
-        and holds up its event loop.
+        A learner's heartbeats are that rare. Voters allow less, for the leader's other work, which holds up its event loop.
         """
-        return heartbeat_pause_s(len(self.learners)) if self.has_many_learners else 0.0
+        pause_s = heartbeat_pause_s if is_learner else busy_s
+        return pause_s(len(self.learners)) if self.has_many_learners else 0.0
 
     def send_soon(self, node: Any) -> None:
         self.send_needed = True
@@ -215,15 +215,16 @@ class Replication(Rollbacks):
         """Send entries starting at `next_index`, and return the index after the last one sent."""
         settings, first = self.settings, self.next_index[node]
         limit = settings.inflight_entries if limit_entries is None else limit_entries
-        append = self.appends.get((first, limit))
+        pause_ms = round(1000 * self.pause_s(is_learner=node.id in self.learners))
+        append = self.appends.get((first, limit, pause_ms))
         if append is None:
             entries = self.log.slice(first, settings.append_batch_bytes, limit) if limit else []
             previous_term = self.log.term_at(first - 1)
             assert previous_term is not None, "next_index is above the anchor"
-            append = Append(self.term, first - 1, previous_term, self.commit_index, entries)
-            if self.has_many_learners:
-                append = replace(append, pause_ms=round(1000 * self.learner_pause_s))
-            self.appends[first, limit] = append
+            append = Append(
+                self.term, first - 1, previous_term, self.commit_index, entries, pause_ms=pause_ms
+            )
+            self.appends[first, limit, pause_ms] = append
         progress.sent_commit = self.commit_index
         if (self.held_is_new or progress.probing) and node in self.peers and self.log.held:
             append = replace(append, held=self.log.held)

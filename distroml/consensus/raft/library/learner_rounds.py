@@ -14,6 +14,8 @@ from distroml.common.rings import ring_slice
 
 HEARTBEATS_PER_S: Final = 1_000
 """The total rate of heartbeats to all learners."""
+LEAST_PAUSE_S: Final = 0.5
+"""The least interval between the heartbeats to one of many learners. Each wakes a host whose ranks all others wait for."""
 MESSAGES_PER_S: Final = 2_000
 """The total rate of messages with entries, Raft snapshots or a new commit index to all learners.
 
@@ -28,6 +30,11 @@ _WORTH_A_TURN: Final = 16
 
 def heartbeat_pause_s(learners: int) -> float:
     """Return the interval between heartbeats to one learner. It applies if it exceeds the voters'."""
+    return max(LEAST_PAUSE_S, busy_s(learners))
+
+
+def busy_s(learners: int) -> float:
+    """Return the time for which the work for so many learners may hold up the leader."""
     return learners / HEARTBEATS_PER_S
 
 
@@ -72,6 +79,6 @@ class LearnerRounds:
         """Return the next learners, in round-robin order, to include in the voters' heartbeat."""
         names = list(learners)
         first = self._next_heartbeat % len(names)
-        count = min(len(names), math.ceil(heartbeat_s * HEARTBEATS_PER_S))
+        count = min(len(names), math.ceil(len(names) * heartbeat_s / heartbeat_pause_s(len(names))))
         self._next_heartbeat = first + count
         return ring_slice(names, first, count)

@@ -142,7 +142,7 @@ class Reconfiguration(Replication):
     def _works(self, node: Any) -> bool:
         progress, timeout_s = self.progress[node], self.settings.election_min_s
         if node.id in self.learners:
-            timeout_s += self.learner_pause_s
+            timeout_s += self.pause_s(is_learner=True)
         return (
             node in self.connected
             and not progress.unproven

@@ -14,6 +14,7 @@ from functools import partial
 from typing import Final
 
 from distroml.common.host import open_files
+from distroml.common.wakeups import wait_and_clear
 from distroml.consensus.transport.frames import Address
 from distroml.launcher.console import FAILED_EXIT
 from distroml.launcher.rendezvous import network
@@ -25,6 +26,8 @@ from distroml.launcher.rendezvous.transport.wire import Channel, KeyMismatch
 from distroml.spec import MAX_HOSTS
 
 TICK_S: Final = 0.1
+SETTLED_TICK_S: Final = 1.0
+"""The same for a member that has nothing to decide. News wakes it at once."""
 VOTER_PAUSE_S: Final = 0.25
 """Interval between a voter's calls to the endpoint. It must stay well below ``gathering.QUIET_S``."""
 MAX_CONNECTIONS: Final = 2 * MAX_HOSTS
@@ -69,6 +72,8 @@ class StatusExchange:
         self._has_news = asyncio.Event()
         """An event that is set, and replaced, whenever the others should hear this launcher's status at once."""
         self._warnings: set[str] = set()
+        self._wake: Callable[[], object] = lambda: None
+        """Ends the wait for the next tick, from any thread."""
         contact.listen(MAX_CONNECTIONS)
         self._thread = threading.Thread(
             target=lambda: asyncio.run(self._run()), name="rendezvous", daemon=True
@@ -79,7 +84,12 @@ class StatusExchange:
     def knowledge(self) -> Iterator[RendezvousState]:
         """Acquire the lock and yield the shared ``RendezvousState``."""
         with self._lock:
-            yield self._knowledge
+            was_settled = self._knowledge.is_settled
+            try:
+                yield self._knowledge
+            finally:
+                if was_settled and not self._knowledge.is_settled:
+                    self._wake()
 
     @property
     def status(self) -> Status:
@@ -105,6 +115,7 @@ class StatusExchange:
 
     def close(self) -> None:
         self._stop.set()
+        self._wake()
         self._thread.join(STOP_LIMIT_S)
         open_files.set_limit(self._file_limit)  # the ranks of a later node inherit it
 
@@ -113,12 +124,19 @@ class StatusExchange:
         tasks = {"": asyncio.create_task(self._attend_endpoint())}
         known_turn: object = None
         known_news: object = None
+        loop, woken = asyncio.get_running_loop(), asyncio.Event()
+
+        def wake() -> None:
+            with contextlib.suppress(RuntimeError):  # the loop has ended
+                loop.call_soon_threadsafe(woken.set)
+
+        self._wake = wake
         try:
             while not self._stop.is_set():
                 with self.knowledge() as state:
                     state.advance(f"run-{secrets.token_hex(8)}", time.monotonic(), time.time())
                     peers = state.contacts(time.monotonic())[:MAX_CONNECTIONS]
-                    news, status = state.news, state.status
+                    news, status, is_settled = state.news, state.status, state.is_settled
                     turn = status.end, state.error, status.run and status.run.cluster_id
                 if turn != known_turn:
                     known_turn = turn
@@ -133,7 +151,7 @@ class StatusExchange:
                 for peer in peers:
                     if peer.name not in tasks:
                         tasks[peer.name] = asyncio.create_task(self._attend_peer(peer))
-                await asyncio.sleep(TICK_S)
+                await wait_and_clear(woken, SETTLED_TICK_S if is_settled else TICK_S)
         finally:
             for server in self._servers:
                 server.close()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-CALLS_PER_S: Final = 100
+CALLS_PER_S: Final = 64
 SHORTEST_S, LONGEST_S = 0.25, 6.0
 
 

@@ -20,7 +20,7 @@ OUTAGE_S = 3.0
 """The gap between two reports that counts as an outage of the network."""
 AFTER_OUTAGE_S = 2.0
 """How long after an outage a closed connection may still be one that had timed out in it."""
-REPORTS_PER_S = 1_000
+REPORTS_PER_S = 80
 """The total rate of reports that a voter receives, unless ``LONGEST_INTERVAL_S`` requires more."""
 LONGEST_INTERVAL_S = 1.2
 FEWEST_PER_TIMEOUT = 5

@@ -86,6 +86,15 @@ def test_few_learners_are_sent_each_entry_with_the_voters():
     assert not any(append.pause_ms for _, append in early)
 
 
+def test_one_of_many_learners_is_woken_twice_a_second():
+    crowd = Crowd(60)
+    crowd.run(0.5)
+    crowd.sent.clear()
+    crowd.run(2.0)
+    assert set(Counter(name for name, _ in crowd.sent).values()) <= {3, 4, 5}
+    assert {append.pause_ms for _, append in crowd.sent} == {500}
+
+
 def test_voters_wait_longer_for_a_leader_that_has_many_learners():
     crowd = Crowd(300)
     crowd.run(0.2)
