@@ -39,6 +39,8 @@ ENDPOINT = "host00:27500"
 START_TIMEOUT_S, RECOVERY_TIMEOUT_S, POLL_S = 600.0, 180.0, 0.2
 OUR_HOST_BYTES, SCRIPT_BYTES = 220 * 2**20, 10 * 2**20
 SIZES = (4, 8, 16, 32, 64)
+MAX_HOSTS_PER_CORE = 16
+"""With more, the imports of all hosts outlast the default ``read_timeout``, so both launchers get a longer one."""
 
 Figures = dict[tuple[str, str], float]
 """The results of one run, by quantity and unit."""
@@ -140,6 +142,8 @@ class _Hosts:
     async def start(self, program: str) -> float:
         """Start all launchers but the spare's, and return the seconds until the first step."""
         line = f"{COMMANDS[program]} --nnodes {self._ranks} --rdzv-backend c10d --rdzv-endpoint {ENDPOINT} --rdzv-id bench"
+        if self._ranks > MAX_HOSTS_PER_CORE * len(os.sched_getaffinity(0)):
+            line += f" --rdzv-conf read_timeout={START_TIMEOUT_S:g}"
         self._command = [*line.split(), ring_script.__file__]
         began_s = time.monotonic()
         for name in list(self.machines)[:-1]:
