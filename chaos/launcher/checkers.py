@@ -15,6 +15,7 @@ from chaos.launcher.records import (
     Finished,
     GaveUp,
     Healed,
+    Launched,
     Left,
     Listed,
     OfRank,
@@ -287,10 +288,22 @@ def finishes(run: Run) -> Iterator[str]:
     step = max((record.step for record in only(Stepped, run.history)), default=0)
     got = f"we got to step {step} of {run.schedule.steps}"
     restarts = run.schedule.max_restarts
-    if run.torchrun is not None and finishers(run.torchrun) and not _was_spared(run):
+    theirs = run.torchrun or ()
+    if finishers(theirs) and not (_was_spared(run) or _began_anew(run.schedule, theirs)):
         yield f"torchrun finished, and {got}"
     elif restarts is None or restarts >= AMPLE_RESTARTS or run.schedule.keeps_state:
         yield f"hosts and restarts were enough, but {got}"
+
+
+def _began_anew(schedule: Schedule, history: Sequence[Record]) -> bool:
+    """Return whether the script was finished only by launchers that started after the loss of the endpoint's host.
+
+    With that host, torchrun loses its run and its count of restarts. The command on the next one begins another run.
+    """
+    launched_s = {launch.machine: launch.at_s for launch in only(Launched, history)}
+    first_s = min(launched_s.get(end.machine, -math.inf) for end in finishers(history))
+    faults = (schedule.faults[strike.fault] for strike in only(Struck, history) if strike.at_s < first_s)  # fmt: skip
+    return any(fault.kind in LOSSES and 0 in fault.slots for fault in faults)
 
 
 def _was_spared(run: Run) -> bool:

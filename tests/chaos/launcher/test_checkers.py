@@ -168,6 +168,17 @@ def test_torchrun_proves_nothing_if_it_lost_only_a_waiting_host(
     assert ours.found(torchrun=theirs.recover()) == found
 
 
+@pytest.mark.parametrize(("finished_on", "found"), [("new m1", ["finishes"]), ("new", [])])
+def test_torchrun_proves_nothing_if_only_a_new_run_has_finished(
+    finished_on: str, found: list[str]
+) -> None:
+    kill = Fault(kind=Kind.HOST_KILL, step=15, slots=(0,))
+    ours, theirs = (Story(kill, fewest=1, max_restarts=0) for _ in range(2))
+    theirs.add(records.Launched, machine="new", slot=0)
+    theirs.start(2, 10, finished_on, restarts=0).finish(2, 11, finished_on)
+    assert ours.found(torchrun=theirs) == found
+
+
 def test_with_enough_restarts_we_finish_what_torchrun_does_not() -> None:
     assert Story().found(torchrun=Story()) == ["finishes"]
 
