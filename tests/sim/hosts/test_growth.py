@@ -11,6 +11,8 @@ from tests.sim.hosts.phases import SPARES, costs
 from tests.sim.hosts.run import Run, name_of
 
 FEW = 64
+SLACK = 1.5
+"""Both sizes have about the same pace, so a phase's counts depend on which rounds fall into it. The hosts differ 13-fold."""
 STEADY = ("calm", "stall", "notice for all")
 LEARNED_PER_HOST_BYTES = 1500
 """What a learner is sent about each other host in a start: its registration, its slots and its ranks' addresses."""
@@ -25,7 +27,7 @@ def test_a_thousand_hosts_against_a_few() -> None:
     growth = (hosts + SPARES) / (FEW + SPARES)
     for phase, cost in costs(hosts).items():
         small = few[phase]
-        longer = max(1.0, cost.seconds / small.seconds)
+        longer = SLACK * max(1.0, cost.seconds / small.seconds)
         news_bytes = (
             0
             if phase in STEADY
