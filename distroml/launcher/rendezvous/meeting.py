@@ -190,6 +190,8 @@ def _node_settings(member: Status, options: Options, access: Access) -> dict[str
         "whole_nodes": True,
         "node_timeout_ms": silence_ms,
         "link_timeout_ms": silence_ms,
+        # Without a quorum the launcher must still see its own ranks, or it would wait for those that have ended.
+        "stale_reads_ms": 30 * 86_400_000,
         "labels": ",".join(f"{name}={value}" for name, value in labels_of(peer).items()),
     }
     if peer in run.founders:

@@ -11,6 +11,7 @@ import pytest
 from distroml.errors import ConfigError, Unavailable
 from distroml.launcher.cluster import Host, NoRendezvous
 from distroml.launcher.rendezvous import gathering, meet, meeting, network
+from distroml.launcher.rendezvous.member import OUTAGE_S
 from distroml.launcher.rendezvous.transport import wire
 from distroml.node.config.checked import detector_settings, link_limits
 from distroml.node.config.settings import NodeSettings
@@ -52,6 +53,10 @@ def test_copies_on_one_machine_need_no_key_and_stay_on_loopback(join):
     assert first["token"] == second["token"] == late["token"], "or each would submit its own job"
     assert late["listen"].startswith("127.0.0.1:")
     assert len({Path(one["cluster_key_file"]).read_text() for one in (first, second, late)}) == 1
+
+
+def test_a_node_answers_its_launcher_for_as_long_as_that_waits_for_a_quorum(join):
+    assert join(ALONE)["stale_reads_ms"] > 1000 * OUTAGE_S
 
 
 @pytest.mark.parametrize("option", ["--insecure", "--key-file {}"])
