@@ -155,8 +155,13 @@ def saves_kept(run: Run) -> Iterator[str]:
     excused = last_words(run)
     newest = 0
     loads = run.schedule.mode is Mode.RESUMES  # the others may get their state from memory
+    restarts, has_failed = run.schedule.max_restarts, False
     for record in run.history:
-        if isinstance(record, Saved):
+        if isinstance(record, Exited):
+            has_failed |= record.code == 1 and restarts is not None and restarts < AMPLE_RESTARTS
+        elif isinstance(record, Started) and has_failed and not record.restarts:
+            newest = 0  # a replacement's command has begun another run, which gets no --on-restart
+        elif isinstance(record, Saved):
             newest = min(newest, record.step) if record in excused else max(newest, record.step)
         elif isinstance(record, Searched) and record.newest < newest:
             yield f"the save of step {newest} was gone at {record.at_s:.1f} s; the newest had step {record.newest}"

@@ -107,6 +107,14 @@ def test_a_script_that_resumes_must_find_its_save() -> None:
     assert Story().start(2, 0).finish(2, 1).found() == ["saves_kept"]
 
 
+@pytest.mark.parametrize(("max_restarts", "found"), [(0, []), (None, ["saves_kept"])])
+def test_a_new_run_after_the_last_restart_may_start_over(
+    max_restarts: int | None, found: list[str]
+) -> None:
+    story = Story(max_restarts=max_restarts).add(records.Exited, machine="m2", code=1)
+    assert story.start(2, 0, restarts=0).finish(2, 1).found() == found
+
+
 @pytest.mark.parametrize(("newest", "found"), [(10, []), (0, ["saves_kept"])])
 def test_a_script_that_starts_over_keeps_its_save(newest: int, found: list[str]) -> None:
     story = Story(mode=Mode.NEVER_RESUMES).start(2, 0).add(records.Searched, newest=newest)
