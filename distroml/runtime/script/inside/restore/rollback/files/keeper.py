@@ -473,7 +473,7 @@ class Files:
             ends={(end.path, end.size, end.tail[-logs.LAST_BYTES :]) for end, *_ in saved.logs},
             made=set(recorder.log.made),
             before={saved.tally: saved.counts} if saved.counts else {},
-            starts={tallies.start_of(saved.tally)},
+            starts=_starts_of(saved),
             cutters=dict.fromkeys(lost, self._rank),
             changed={*saved.changed, *saved.removed, *saved.saves, *lost},
             first_setups={recorder.run.first_setup()},
@@ -548,6 +548,13 @@ def _rewritten(undo: Rollback) -> set[str]:
 
 def _has_removed_in_setup(undo: Rollback) -> bool:
     return any(entry.is_setup and entry.change.kind == segments.REMOVED for entry in undo.entries)
+
+
+def _starts_of(saved: Saved) -> set[tuple[str, int]]:
+    try:
+        return {tallies.start_of(saved.tally)}
+    except ValueError:  # the tallies of 0.5.0 have other names
+        return set()
 
 
 def _is_before(tally: str, saved: Saved, oldest: dict[str, int]) -> bool:
