@@ -128,6 +128,7 @@ def test_two_hosts_outlive_a_signal_to_each_and_the_death_of_the_only_voter(copi
         assert copies.exit_codes(old) != [0]
         as_pod(new, rank)
         copies.says(new, f"rank {rank} of 2")
+        copies.says(new, "dashboard at")
     assert "lost its quorum" not in copies.output("b") + copies.output("a2")
     copies.kill("a2")
     as_pod("a3", 0)
