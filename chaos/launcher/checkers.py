@@ -293,11 +293,29 @@ def finishes(run: Run) -> Iterator[str]:
     step = max((record.step for record in only(Stepped, run.history)), default=0)
     got = f"we got to step {step} of {run.schedule.steps}"
     restarts = run.schedule.max_restarts
-    theirs = run.torchrun or ()
-    if finishers(theirs) and not (_was_spared(run) or _began_anew(run.schedule, theirs)):
+    if _has_torchrun_recovered(run):
         yield f"torchrun finished, and {got}"
     elif restarts is None or restarts >= AMPLE_RESTARTS or run.schedule.keeps_state:
         yield f"hosts and restarts were enough, but {got}"
+
+
+def _has_torchrun_recovered(run: Run) -> bool:
+    theirs, schedule = run.torchrun or (), run.schedule
+    if not finishers(theirs):
+        return False
+    return not (_was_spared(run) or _began_anew(schedule, theirs) or _has_orphans(schedule, theirs))
+
+
+def _has_orphans(schedule: Schedule, history: Sequence[Record]) -> bool:
+    """Return whether a rank has finished whose launcher was killed. DistroML ends such ranks, as ``leftovers`` demands."""
+    ends = {(end.machine, end.pid) for end in finishers(history)}
+    return any(
+        start.machine in strike.machines and start.at_s < strike.at_s
+        for strike in only(Struck, history)
+        if schedule.faults[strike.fault].kind is Kind.LAUNCHER_KILL
+        for start in only(Started, history)
+        if (start.machine, start.pid) in ends
+    )
 
 
 def _began_anew(schedule: Schedule, history: Sequence[Record]) -> bool:

@@ -187,6 +187,13 @@ def test_torchrun_proves_nothing_if_only_a_new_run_has_finished(
     assert ours.found(torchrun=theirs) == found
 
 
+def test_torchrun_proves_nothing_if_a_rank_has_outlived_its_launcher() -> None:
+    kill = Fault(kind=Kind.LAUNCHER_KILL, step=15, slots=(1,))
+    ours = Story(kill, max_restarts=0)
+    assert ours.found(torchrun=Story(kill).recover()) == ["finishes"]
+    assert ours.found(torchrun=Story(kill).finish(1, 16)) == []
+
+
 def test_with_enough_restarts_we_finish_what_torchrun_does_not() -> None:
     assert Story().found(torchrun=Story()) == ["finishes"]
 
