@@ -25,9 +25,8 @@ from distroml.launcher.rendezvous.transport.keys import Access
 from distroml.launcher.rendezvous.transport.wire import Channel, KeyMismatch
 from distroml.spec import MAX_HOSTS
 
-TICK_S: Final = 0.1
-SETTLED_TICK_S: Final = 1.0
-"""The same for a member that has nothing to decide. News wakes it at once."""
+TICK_S, SETTLED_TICK_S = 0.1, 1.0
+"""The interval between two decisions, and that of a member that has nothing to decide. News wakes that one at once."""
 VOTER_PAUSE_S: Final = 0.25
 """Interval between a voter's calls to the endpoint. It must stay well below ``gathering.QUIET_S``."""
 MAX_CONNECTIONS: Final = 2 * MAX_HOSTS

@@ -287,7 +287,12 @@ def remove_together(directory: str) -> None:
     """Remove a directory of files, as all ranks may do at once. Each stops at the first file that another has removed."""
     with contextlib.suppress(OSError):
         for name in sorted(os.listdir(directory)):
-            os.unlink(os.path.join(directory, name))
+            try:
+                os.unlink(os.path.join(directory, name))
+            except FileNotFoundError:
+                return
+            except OSError:  # as for a file that NFS keeps while it is open
+                continue
         os.rmdir(directory)
 
 

@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import pytest
 
 from distroml.runtime.script.inside.injected import callers
-from distroml.runtime.script.inside.injected.workdir.undo import repeats
+from distroml.runtime.script.inside.injected.workdir.undo import repeats, segments
 from distroml.spec import FEW_HOSTS
 from tests.runtime.script.inside.injected.workdir.undo.starts import KILLED, Run
 from tests.runtime.script.inside.injected.workdir.undo.test_rollback import append, save
@@ -99,3 +99,10 @@ def test_an_ordinary_ranks_file_calls_do_not_grow(tmp_path, monkeypatch, is_cont
         for count in (FEW_HOSTS + 1, 3 * FEW_HOSTS)
     )
     assert many < few + FEW_HOSTS, "less than one call for each further rank"
+
+
+def test_a_file_that_cannot_be_removed_does_not_keep_the_others(tmp_path):
+    (tmp_path / ".nfs0001").mkdir()
+    (tmp_path / "tally").touch()
+    segments.remove_together(str(tmp_path))
+    assert os.listdir(tmp_path) == [".nfs0001"]
