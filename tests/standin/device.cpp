@@ -26,6 +26,10 @@
 #include <map>
 #include <sstream>
 
+extern "C" int PyGILState_Check();
+extern "C" void* PyEval_SaveThread();
+extern "C" void PyEval_RestoreThread(void*);
+
 namespace {
 using at::Tensor;
 using Lock = std::unique_lock<std::recursive_mutex>;
@@ -110,6 +114,14 @@ struct Timeline {
 };
 Timeline& timeline = *new Timeline;  // never destroyed: daemon threads outlive main
 
+// Collectives run in a Python thread, and DTensor calls some operators with the GIL. Declare this before a lock.
+struct WithoutGil {
+  void* const thread = PyGILState_Check() ? PyEval_SaveThread() : nullptr;
+  ~WithoutGil() noexcept(false) {  // Python may unwind a daemon thread here
+    if (thread) PyEval_RestoreThread(thread);
+  }
+};
+
 Clock clock_of(int stream) {
   Lock lock(timeline.mutex);
   return timeline.streams[stream];
@@ -140,6 +152,7 @@ void end_transfers(const Clock& known, const Tensor* of = nullptr) {
 void host_waits(const Clock& until, const char* why) {
   Clock known;
   {
+    WithoutGil waiting;
     Lock lock(timeline.mutex);
     timeline.collective_ended.wait(lock, [&] { return timeline.collectives_done >= until[kCollectiveStream]; });
     timeline.host.join(until);
@@ -277,6 +290,7 @@ void record(const Operand& operand, const Clock& now, const std::string& name) {
 
 // Puts work on the current stream. A kernel runs at once, so its thread waits for the collectives before it.
 int64_t launch(const std::vector<Operand>& operands, const std::string& name) {
+  WithoutGil waiting;
   Lock lock(timeline.mutex);
   Clock& clock = timeline.streams[current_stream];
   clock.join(timeline.host);
