@@ -300,33 +300,30 @@ def finishes(run: Run) -> Iterator[str]:
 
 
 def _has_torchrun_recovered(run: Run) -> bool:
-    theirs, schedule = run.torchrun or (), run.schedule
-    if not finishers(theirs):
+    theirs = Run(run.schedule, run.torchrun or (), None)
+    if not finishers(theirs.history):
         return False
-    return not (_was_spared(run) or _began_anew(schedule, theirs) or _has_orphans(schedule, theirs))
+    return not (_was_spared(run) or _began_anew(theirs) or _has_orphans(theirs))
 
 
-def _has_orphans(schedule: Schedule, history: Sequence[Record]) -> bool:
+def _has_orphans(run: Run) -> bool:
     """Return whether a rank has finished whose launcher was killed. DistroML ends such ranks, as ``leftovers`` demands."""
-    ends = {(end.machine, end.pid) for end in finishers(history)}
+    ends = {end.process for end in finishers(run.history)}
     return any(
-        start.machine in strike.machines and start.at_s < strike.at_s
-        for strike in only(Struck, history)
-        if schedule.faults[strike.fault].kind is Kind.LAUNCHER_KILL
-        for start in only(Started, history)
-        if (start.machine, start.pid) in ends
+        start.process in ends and start.machine in strike.machines and start.at_s < strike.at_s
+        for _, strike in run.struck(Kind.LAUNCHER_KILL)
+        for start in only(Started, run.history)
     )
 
 
-def _began_anew(schedule: Schedule, history: Sequence[Record]) -> bool:
+def _began_anew(run: Run) -> bool:
     """Return whether the script was finished only by launchers that started after the loss of the endpoint's host.
 
     With that host, torchrun loses its run and its count of restarts. The command on the next one begins another run.
     """
-    launched_s = {launch.machine: launch.at_s for launch in only(Launched, history)}
-    first_s = min(launched_s.get(end.machine, -math.inf) for end in finishers(history))
-    faults = (schedule.faults[strike.fault] for strike in only(Struck, history) if strike.at_s < first_s)  # fmt: skip
-    return any(fault.kind in LOSSES and 0 in fault.slots for fault in faults)
+    launched_s = {launch.machine: launch.at_s for launch in only(Launched, run.history)}
+    first_s = min(launched_s.get(end.machine, -math.inf) for end in finishers(run.history))
+    return any(0 in fault.slots and strike.at_s < first_s for fault, strike in run.struck(*LOSSES))
 
 
 def _was_spared(run: Run) -> bool:
