@@ -11,6 +11,7 @@ from distroml.consensus.raft.core import RaftCore
 from distroml.consensus.raft.library import learner_rounds
 from distroml.consensus.raft.library.learner_rounds import (
     HEARTBEATS_PER_S,
+    LEAST_PAUSE_S,
     MESSAGES_PER_S,
     MESSAGES_PER_TURN,
 )
@@ -175,7 +176,8 @@ def test_each_of_many_learners_gets_everything_whatever_is_lost(seed):
     for number in range(30):
         crowd.run(0.06, submits_per_tick=1)
         crowd.join(f"late{number}")
-    crowd.run(6.0)
+    # Only a heartbeat repairs a loss, and half of the round trips are lost. The slowest of 40 seeds needs 26 heartbeats.
+    crowd.run(40 * LEAST_PAUSE_S)
     assert any(isinstance(message, SnapshotChunk) for _, message in crowd.sent)
     assert crowd.have_all()
 
