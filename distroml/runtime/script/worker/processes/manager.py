@@ -22,7 +22,12 @@ from distroml.runtime.script.inside.fronts.loops.stored.reading import text_in
 from distroml.runtime.script.inside.injected import line
 from distroml.runtime.script.inside.injected.hooks import switches, table
 from distroml.runtime.script.inside.injected.in_place.originals import Originals
-from distroml.runtime.script.inside.injected.workdir.undo import moves, rollback, segments
+from distroml.runtime.script.inside.injected.workdir.undo import (
+    delegation,
+    moves,
+    rollback,
+    segments,
+)
 from distroml.runtime.script.inside.injected.workdir.undo.aside import Aside
 from distroml.runtime.script.inside.injected.workdir.undo.recording import ownership
 from distroml.runtime.script.inside.restore.rollback.kept.wire import SOCKET_VARIABLE
@@ -253,7 +258,9 @@ class ProcessManager:
         """Finish an interrupted rollback, and before a resume from memory, undo an interrupted save."""
         aside, run = self._aside(), self._undo_log
         known = sorted({os.path.join(aside.folder, run.name), *run.roots()})
-        roots = [root for root in known if segments.is_chosen(root, f"{self._generation}.prepare")]
+        roots = [
+            root for root in known if delegation.is_chosen(root, f"{self._generation}.prepare")
+        ]
         sentences = [warning for root in roots for warning in moves.finish(root)]
         if restart.is_from_memory:
             has_failed = restart.failed_at_start

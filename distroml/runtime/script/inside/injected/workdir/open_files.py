@@ -14,14 +14,15 @@ import stat
 from weakref import ref
 
 from .. import callers
-from ..hooks.table import IN_PLACE, MEMORY, UNDO
+from ..hooks.table import IN_PLACE, MEMORY
 from ..in_place.shared_logs import SharedLogs
 from ..line import JOINS
 from . import events
+from .moved import Moved
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable
     from typing import Any
 
     from .events import Event, Subscription
@@ -52,12 +53,10 @@ class OpenFiles:
         """The paths that were opened for appending, the latest last, each with whether only the main thread did that."""
         self.before_first_append: Callable[[str], None] = lambda path: None
         self.after_append: Callable[[Any, str], None] = lambda file, path: None
-        self.moved: dict[str, str] = {}
-        """The real paths that a restart has made and removed, each with the one that ``follow_moved`` opens instead."""
+        self.moved = Moved()
         self._files: dict[int, tuple[ref[Any], str]] = {}
         self._main = _thread.get_ident()
         self._diversion: Subscription | None = None
-        self._redirection: Subscription | None = None
 
     def install(self) -> None:
         global current
@@ -85,37 +84,6 @@ class OpenFiles:
                 IN_PLACE, [events.WRITE], divert, restore_name, steers=True, is_first=True
             )
 
-    def follow_moved(self) -> None:
-        """Lead the script's ``open`` and ``os.stat`` from what is in ``moved`` to the path that it has now.
-
-        The two must agree, or a script would begin anew a log that it has not found. A folder is not found, so that the
-        script makes it, and so gets a link that native code follows too.
-        """
-
-        def look_up(call: Callable[..., Any], /, path: Any, *more: Any, **named: Any) -> Any:
-            try:
-                return call(path, *more, **named)
-            except FileNotFoundError:
-                if callers.is_own_work() or named.get("dir_fd") is not None:
-                    raise
-                with callers.Unseen():
-                    real = self.in_moved(path)
-                    old = moved_path(real, self.moved)
-                    if not real or _stays(real, self.moved) or not os.path.isfile(old):
-                        raise
-            return call(old, *more, **named)
-
-        def redirect(event: Event) -> None:
-            path = self.in_moved(event.path) if event.mode and self.moved else ""
-            if path and not _stays(path, self.moved):
-                event.instead = event.path = moved_path(path, self.moved)
-
-        if self._redirection is None:
-            UNDO.steer(os, "stat", look_up)
-            self._redirection = events.subscribe(
-                UNDO, [events.READ, events.WRITE], redirect, steers=True, is_first=True
-            )
-
     def watch_gzip(self, gzip: Any) -> None:
         """Record the file objects that the ``gzip`` module layers on top of a file."""
         kind = getattr(gzip, "GzipFile", None)
@@ -131,14 +99,6 @@ class OpenFiles:
             self.add(event.result, callers.nearest_module())
             if "a" in event.mode:
                 self.after_append(event.result, event.real)
-
-    def in_moved(self, given: Any) -> str:
-        """Return the real path of ``given`` if it is in what has moved, and else "". Other names cost no I/O."""
-        path = os.fsdecode(given)
-        if not any(os.path.basename(new) in path for new in self.moved):
-            return ""
-        path = os.path.realpath(path)
-        return path if moved_path(path, self.moved) != path else ""
 
     def is_main_thread(self) -> bool:
         return _thread.get_ident() == self._main
@@ -179,18 +139,3 @@ def number_of(file: Any) -> int:
         return int(file.fileno())
     except Exception:  # it is closed, or has none
         return -1
-
-
-def moved_path(path: str, moved: Mapping[str, str]) -> str:
-    """Return where the real path ``path`` leads, given the files and folders that have moved."""
-    for new in sorted(moved, key=len, reverse=True):
-        if f"{path}/".startswith(f"{new}/"):
-            return moved[new] + path[len(new) :]
-    return path
-
-
-def _stays(path: str, moved: Mapping[str, str]) -> bool:
-    """Return whether a path in what has moved exists, or its folder has been left where it is, as a cache is."""
-    folder = os.path.dirname(path)
-    is_left = path not in moved and folder not in moved and os.path.isdir(folder)
-    return is_left or os.path.lexists(path)

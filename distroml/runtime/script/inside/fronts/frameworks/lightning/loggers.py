@@ -62,12 +62,11 @@ class Folders:
         opened, places = open_files.current, {}
         for index, logger in enumerate(self._loggers if opened and opened.moved else ()):
             assert opened is not None
-            paths = {name: opened.in_moved(vars(logger).get(name) or "") for name in _FOLDERS}
-            places[index] = {
-                name: open_files.moved_path(path, opened.moved)
-                for name, path in paths.items()
-                if path
+            paths = {
+                name: opened.moved.real_path_in(vars(logger).get(name) or "") for name in _FOLDERS
             }
+            if place := {name: opened.moved.followed(path) for name, path in paths.items() if path}:
+                places[index] = place
         return places or self._adopted
 
     def load_state_dict(self, state: dict[int, dict[str, Any]]) -> None:

@@ -91,7 +91,7 @@ class Files:
             raise failure(errno.ENOENT)
         path = self._stay.shadow.resolve(given, directory, follows=follows)
         if (opened := open_files.current) is not None and opened.moved and not mode_of(path):
-            return open_files.moved_path(path, opened.moved)
+            return opened.moved.followed(path)
         return path
 
     def readable(self, given: Any, directory: int | None = None, *, follows: bool = True) -> Any:

@@ -85,6 +85,7 @@ def moves(
         if not any(is_within(chosen, path) for chosen in named)
     }
     found: dict[str, str] = {}
+    renames = sorted(renames, key=lambda pair: (-len(pair[0]), pair))
     for path in sorted(made, key=len):
         if other := _counterpart(path, renames, found, made):
             found[path] = other
@@ -102,13 +103,13 @@ def moves(
 
 
 def _counterpart(path: str, renames: Renames, found: dict[str, str], made: Collection[str]) -> str:
-    """Return the first start's path for a new one, or "". ``found`` has the answers for its folders."""
+    """Return the first start's path for a new one, or "". ``found`` has the answers for its folders, and the first rename wins."""
     parent, name = os.path.split(path)
     folder = found.get(parent, parent)
     same = os.path.join(folder, name) if parent in found else ""
     if os.path.lexists(same):
         return same
-    for new, old in sorted(renames, key=lambda pair: (-len(pair[0]), pair)):
+    for new, old in renames:
         if path == new or path.endswith(os.sep + new):
             other = os.path.join(folder, old)
         elif len(new) >= MIN_PART and new in name:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import itertools
 import os
 import time
 
@@ -12,7 +11,6 @@ from ... import callers, line
 from ...hooks.table import UNDO
 from .. import events, open_files
 from ..save_files import SET_ASIDE
-from ..set_aside import is_within
 from . import versions, watches
 from .aside import Aside
 from .outputs import Outputs
@@ -70,6 +68,8 @@ class Recorder:
         self.calls = Calls(self.log, self._on_event)
         self.sparing = Sparing(self.aside, self.outputs.includes)
         self.creations = creations
+        self.lists = ownership.directories(self.run, self.folder)[: 1 + self._may_be_shared()]
+        """The directories in which the processes of this run list what they make."""
         self.began_ns = time.clock_gettime_ns(line.FILE_CLOCK)
         self._is_in_crowd = self.changes.crowds.includes
         self._has_linked = False
@@ -110,7 +110,7 @@ class Recorder:
 
     def follow_moved(self) -> None:
         """Let paths in the folders that a rollback has merged lead to the first ones. Some object may have kept one."""
-        self.opened.follow_moved()
+        self.opened.moved.redirect_calls()
         events.subscribe(
             UNDO, set(events.KINDS) - {events.COMMAND}, self._link_moved, steers=True, is_first=True
         )
@@ -154,11 +154,11 @@ class Recorder:
         return self.is_external and os.environ.get("GROUP_WORLD_SIZE", "1") != "1"
 
     def _keep_creations(self) -> None:
-        own, shared = ownership.directories(self.run, self.folder)
+        own, *others = self.lists
         with self.unseen(), contextlib.suppress(OSError):
             self.creations.select(self.outputs.includes)
             self.keep_creations_in(own)
-            if self._may_be_shared():
+            for shared in others:
                 self.run.add_root(os.path.dirname(shared))
                 self.keep_creations_in(shared)
 
@@ -173,12 +173,13 @@ class Recorder:
     def _link_moved(self, event: Event) -> None:
         if event.mode or os.getpid() != self.log.pid:
             return
-        paths = map(self.opened.in_moved, filter(None, (event.path, event.source)))
-        for path, (new, old) in itertools.product(paths, self.opened.moved.items()):
-            if path and is_within(path, new) and os.path.isdir(old) and not os.path.lexists(new):
-                self._has_linked = True
-                with self.unseen(), contextlib.suppress(OSError):
-                    self.run.link(new, old)
+        moved = self.opened.moved
+        for path in map(moved.real_path_in, filter(None, (event.path, event.source))):
+            for new, old in moved.around(path):
+                if os.path.isdir(old) and not os.path.lexists(new):
+                    self._has_linked = True
+                    with self.unseen(), contextlib.suppress(OSError):
+                        self.run.link(new, old)
 
     def _on_event(self, event: Event) -> str | None:
         log, operation = self.log, None

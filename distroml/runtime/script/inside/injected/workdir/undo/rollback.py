@@ -6,14 +6,14 @@ Every function may be interrupted, and repeated by another process.
 from __future__ import annotations
 
 import contextlib
+import functools
 import itertools
 import os
 import shutil
 import stat
-import time
 
 from ..save_files import may_be_data, names
-from . import moves, outputs, repeats, segments, verdicts, versions
+from . import delegation, moves, outputs, repeats, segments, verdicts, versions
 from .aside import Aside, listing
 from .recording.ownership import LISTS
 from .segments import APPENDED, CROWDED, PREFIX, TALLIES, TRAINED
@@ -31,8 +31,8 @@ if TYPE_CHECKING:
 MAX_NEIGHBOURS = 10_000
 """The entries of one folder that are searched for parts of a save that no hook has seen."""
 MAX_INNER_NEIGHBOURS = 64
-TURN_S, _POLL_S = 10.0, 0.05
-"""How long a rank waits while another undoes a setup at the run's end, and how often it looks."""
+TURN_S, SEGMENT_S = 10.0, 0.02
+"""How long a rank waits while another undoes the setups at the run's end, and how much longer for each segment."""
 _HEAD_BYTES = 4096
 
 
@@ -185,15 +185,6 @@ class Rollback:
                 with contextlib.suppress(OSError):
                     self._aside.keep(self._held[old], path)
 
-    def first_appends(self) -> dict[str, int]:
-        """Return each log that was first appended to here, with its least size before that, or -1 if it is new."""
-        sizes: dict[str, int] = {}
-        for change in (entry.change for entry in self.entries):
-            if change.kind == APPENDED and not change.in_background:
-                size = change.before.size if change.before else -1
-                sizes[change.path] = min(size, sizes.get(change.path, size))
-        return sizes
-
     def _name(self, path: str) -> str:
         return outputs.name_of(path, self._aside.folder)
 
@@ -227,6 +218,27 @@ class Rollback:
         name = os.path.basename(path)
         is_named = may_be_data(name) or names.suggests_state(name)
         return bool(is_named) and b"\0" in _head_of(path)
+
+
+def setups_of_node(run: Run, roots: Iterable[str], since: tuple[int, int]) -> list[Entry]:
+    """Return the changes that this node's setups have made from a generation's interval on."""
+    return [
+        entry
+        for root in roots
+        for segment in segments.segments_in(root)
+        if segment.node == run.node and segment.interval == segments.SETUP and segment[1:3] >= since
+        for entry in segment.entries()
+    ]
+
+
+def first_appends(entries: Iterable[Entry]) -> dict[str, int]:
+    """Return each log that these changes first appended to, with its least size before that, or -1 if it is new."""
+    sizes: dict[str, int] = {}
+    for change in (entry.change for entry in entries):
+        if change.kind == APPENDED and not change.in_background:
+            size = change.before.size if change.before else -1
+            sizes[change.path] = min(size, sizes.get(change.path, size))
+    return sizes
 
 
 def undo_interrupted_save(
@@ -276,7 +288,7 @@ def discard(root: str) -> None:
     moves.discard(root)
     for segment in segments.segments_in(root):
         segment.discard()
-    segments.discard_marks(root)
+    delegation.discard_marks(root)
 
 
 def undo_abandoned_setups(run: Run, aside: Aside, state: str) -> list[str]:
@@ -289,12 +301,19 @@ def undo_abandoned_setups(run: Run, aside: Aside, state: str) -> list[str]:
         roots = [entry.path for entry in entries if entry.name.startswith(PREFIX)]
         for root in sorted(roots, key=os.path.getmtime, reverse=True):
             found = [] if os.path.basename(root) == run.name else segments.segments_in(root)
-            is_abandoned = found and all(segment.is_for_state(state) for segment in found)
-            if is_abandoned and segments.is_chosen(root, f"{run.name}-{aside.generation}"):
+            task = f"{run.name}-{aside.generation}"
+            are_setups = found and all(segment.interval == segments.SETUP for segment in found)
+            if not (
+                are_setups and found[0].is_for_state(state) and delegation.is_chosen(root, task)
+            ):
+                continue
+            if all(segment.is_for_state(state) for segment in found):
                 sentences += moves.finish(root)
                 undo = Rollback(run, [root], aside)
                 sentences += undo.carry_out(undo.decide(Request()))
                 discard(root)
+            else:
+                delegation.give_up(root, task)
     return sentences
 
 
@@ -309,13 +328,9 @@ def end(run: Run, rank: int | None = None, *, has_failed: bool = False) -> list[
     sentences = []
     for root in run.roots():
         place = os.path.dirname(root)
-        own = [
-            segment
-            for segment in segments.segments_in(root)
-            if segment.node == run.node and rank in (None, segment.rank)
-        ]
+        found = segments.segments_in(root)
+        own = [one for one in found if one.node == run.node and rank in (None, one.rank)]
         if root != run.own_root:
-            sentences += moves.finish(root)
             aside = Aside(
                 run,
                 place,
@@ -326,7 +341,11 @@ def end(run: Run, rank: int | None = None, *, has_failed: bool = False) -> list[
                 segment[1:3] >= run.first_setup() and segment.interval == segments.SETUP
                 for segment in own
             ):
-                sentences += _undo_last_setups(run, root, aside)
+                undo = functools.partial(_undo_last_setups, run, root, aside)
+                wait_s = TURN_S + SEGMENT_S * len(found)
+                sentences += delegation.in_rounds(root, "end", undo, wait_s)
+            else:
+                sentences += moves.finish(root)
             for history in verdicts.histories(
                 entry for segment in own for entry in segment.entries()
             ).values():
@@ -336,7 +355,7 @@ def end(run: Run, rank: int | None = None, *, has_failed: bool = False) -> list[
         for segment in own:
             segment.discard()
         for name in (TALLIES, LISTS):
-            segments.remove_together(os.path.join(root, name))
+            delegation.remove_together(os.path.join(root, name))
         if not segments.segments_in(root):
             discard(root)
     Aside(run, "", 0, is_external=True).drop_all_repeated()
@@ -346,17 +365,12 @@ def end(run: Run, rank: int | None = None, *, has_failed: bool = False) -> list[
 
 
 def _undo_last_setups(run: Run, root: str, aside: Aside) -> list[str]:
-    ends_s = time.monotonic() + TURN_S
-    while not segments.is_chosen(root, "end") and time.monotonic() < ends_s:
-        time.sleep(_POLL_S)
-    try:
-        undo = Rollback(run, [root], aside, first := run.first_setup(), is_of_setups=True)
-        if max(run.listed(TRAINED), default=0) < first[0]:
-            return undo.carry_out(undo.decide(Request()))
-        undo.rescue_all()
-        return []
-    finally:
-        segments.give_up(root, "end")
+    sentences = moves.finish(root)
+    undo = Rollback(run, [root], aside, first := run.first_setup(), is_of_setups=True)
+    if max(run.listed(TRAINED), default=0) < first[0]:
+        return sentences + undo.carry_out(undo.decide(Request()))
+    undo.rescue_all()
+    return sentences
 
 
 def _rescue_at_end(last: Entry, aside: Aside) -> None:

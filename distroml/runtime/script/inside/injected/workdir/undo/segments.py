@@ -259,43 +259,6 @@ def segments_in(root: str) -> list[Segment]:
     return segments
 
 
-def is_chosen(root: str, task: str) -> bool:
-    """Return True to one of all processes that see ``root``. Some shared file systems have no locks."""
-    try:
-        os.mkdir(os.path.join(root, f"{task}.chosen"))
-    except OSError:
-        return False
-    return True
-
-
-def give_up(root: str, task: str) -> None:
-    """Let ``is_chosen`` return True once more."""
-    with contextlib.suppress(OSError):
-        os.rmdir(os.path.join(root, f"{task}.chosen"))
-
-
-def discard_marks(root: str) -> None:
-    """Remove what ``is_chosen`` has left, and the root if it is then empty."""
-    with contextlib.suppress(OSError):
-        for name in os.listdir(root):
-            if name.endswith(".chosen"):
-                os.rmdir(os.path.join(root, name))
-        os.rmdir(root)
-
-
-def remove_together(directory: str) -> None:
-    """Remove a directory of files, as all ranks may do at once. Each stops at the first file that another has removed."""
-    with contextlib.suppress(OSError):
-        for name in sorted(os.listdir(directory)):
-            try:
-                os.unlink(os.path.join(directory, name))
-            except FileNotFoundError:
-                return
-            except OSError:  # as for a file that NFS keeps while it is open
-                continue
-        os.rmdir(directory)
-
-
 def append(path: str, values: Iterable[object]) -> None:
     """Add lines of JSON to a file with one write. Each begins anew, since a full disk may have cut the last one short."""
     data = "".join(f"\n{json.dumps(value)}" for value in values).encode() + b"\n"

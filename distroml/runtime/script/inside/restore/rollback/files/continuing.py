@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
-from distroml.runtime.script.inside.injected.workdir.open_files import moved_path
+from distroml.runtime.script.inside.injected.workdir.moved import moved_path
 from distroml.runtime.script.inside.injected.workdir.undo.recording.sparing import (
     ALWAYS,
     EVERYWHERE,

@@ -15,9 +15,9 @@ import msgspec
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.script.inside.injected import line
 from distroml.runtime.script.inside.injected.workdir import set_aside
-from distroml.runtime.script.inside.injected.workdir.open_files import moved_path
 from distroml.runtime.script.inside.injected.workdir.save_files import SET_ASIDE
 from distroml.runtime.script.inside.injected.workdir.undo import (
+    delegation,
     folders,
     moves,
     repeats,
@@ -200,12 +200,14 @@ class Files:
             first, roots = run.first_setup(), self._roots()
             if not is_alone:  # or a rank would flush into a log that has come back
                 paths = list(self._agree(set(paths), union))
-            # Each rank tries to take back the appends, since only the last to flush finds them all explained.
-            appends = Rollback(
-                run, [run.own_root, *roots], recorder.aside, first, is_of_setups=True
-            ).first_appends()
+            # Each rank of a node tries to take back its appends, since only the last to flush finds them all explained.
+            of_node = rollback.setups_of_node(run, [run.own_root, *roots], first)
             undo = Rollback(run, self._chosen(roots), recorder.aside, first, is_of_setups=True)
+            appends = rollback.first_appends([*of_node, *undo.entries])
             warnings = undo.carry_out(decided := undo.decide(Request()))
+            if not is_alone:
+                least = self._agree(appends, _least)
+                appends = {path: least[path] for path in appends}
             counted = tallies.read(run.own)
             own = {name: counted[name] for name in counted if tallies.start_of(name)[1] >= first[0]}
             leftovers.remove(undo, paths)
@@ -445,7 +447,7 @@ class Files:
     def _chosen(self, roots: set[str]) -> list[str]:
         """Return the roots that this rank handles for all that see them."""
         task, own = f"{self._recorder.generation}.resume", self._recorder.run.own_root
-        return [root for root in (own, *sorted(roots)) if segments.is_chosen(root, task)]
+        return [root for root in (own, *sorted(roots)) if delegation.is_chosen(root, task)]
 
     def _discard(self, roots: list[str]) -> None:
         recorder = self._recorder
@@ -484,7 +486,7 @@ class Files:
         decided = self._decide(undo, Request(removed=facts.removed, news=news))
         warnings = undo.carry_out(decided, news)
         known = {path for path, *_ in facts.ends}
-        for path, size in undo.first_appends().items():
+        for path, size in rollback.first_appends(undo.entries).items():
             if path not in known:
                 warnings += cutter.take_back_appends(path, size)
         for entry in (entry for verdict in decided for entry in verdict.undone):
@@ -520,16 +522,15 @@ class Files:
     ) -> list[str]:
         """Lead this process's handles, paths and current directory to the files that stay."""
         recorder, opened = self._recorder, self._recorder.opened
-        opened.moved |= {new: old for new, old in moved.items() if os.path.exists(old)}
-        opened.appended = {
-            moved_path(path, opened.moved): is_main for path, is_main in opened.appended.items()
-        }
+        opened.moved.add(moved, own=recorder.log.made)
+        followed = opened.moved.followed
+        opened.appended = {followed(path): is_main for path, is_main in opened.appended.items()}
         if opened.moved:
             recorder.follow_moved()
             atexit.register(recorder.remove_links)
         with suppress(OSError):
-            os.chdir(moved_path(directory, opened.moved))
-        warnings = list(descriptors.follow(opened.moved))
+            os.chdir(followed(directory))
+        warnings = list(descriptors.follow(followed))
         for file, _ in opened.files():
             with suppress(Exception):  # it may be closed
                 opened.after_append(file, descriptors.reopened[file.fileno()])
@@ -578,6 +579,11 @@ def _current_directory() -> str:
         return os.getcwd()
     except OSError:  # it was removed
         return ""
+
+
+def _least(sizes: list[dict[str, int]]) -> dict[str, int]:
+    rows = (row for one in sizes for row in one.items())
+    return dict(sorted(rows, key=lambda row: row[1], reverse=True))
 
 
 def _merged(facts: list[Facts]) -> Facts:

@@ -9,7 +9,7 @@ import itertools
 import os
 import stat
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from gzip import GzipFile
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -19,7 +19,7 @@ import msgspec
 from distroml.runtime.script.inside.injected import streams
 from distroml.runtime.script.inside.injected.in_place import log_queues
 from distroml.runtime.script.inside.injected.workdir import open_files
-from distroml.runtime.script.inside.injected.workdir.open_files import MAX_LOGS, moved_path
+from distroml.runtime.script.inside.injected.workdir.open_files import MAX_LOGS
 from distroml.runtime.script.inside.state.logs import buffers, keeper
 from distroml.runtime.script.inside.state.logs.ends import End
 
@@ -60,7 +60,7 @@ class RankLogs:
         """Flush all output. Return the open logs, the paths of all logs, and whether the writer threads have caught up."""
         are_drained = self._queues.drain()
         handles = buffers.flush(self._opened.files())
-        events = (moved_path(path, self._opened.moved) for path in log_queues.event_files())
+        events = map(self._opened.moved.followed, log_queues.event_files())
         paths = dict.fromkeys([*handles, *events, *reversed(self._opened.appended.copy())])
         return handles, list(filter(self._is_log, paths))[:MAX_LOGS], are_drained
 
@@ -121,7 +121,7 @@ class Descriptors:
         self._files = {number: _identity(number) for number in self.paths}
         self.reopened: dict[int, str] = {}
 
-    def follow(self, moved: Mapping[str, str]) -> Iterator[str]:
+    def follow(self, followed: Callable[[str], str]) -> Iterator[str]:
         """Point each at the end of the file that has taken the place of its own. Yield a warning for each failure."""
         for number, path in self.paths.items():
             if _identity(number) != self._files[number]:
@@ -129,7 +129,7 @@ class Descriptors:
             try:
                 flags = fcntl.fcntl(number, fcntl.F_GETFL) & (os.O_ACCMODE | os.O_APPEND)
                 if _identity(number) != _identity(path):
-                    path = self.reopened[number] = moved_path(path, moved)
+                    path = self.reopened[number] = followed(path)
                     other = os.open(path, flags | os.O_CREAT, 0o666)
                     os.dup2(other, number, os.get_inheritable(number))
                     os.close(other)

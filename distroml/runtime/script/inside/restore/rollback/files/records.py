@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from distroml.runtime.script.inside.injected.workdir.undo import repeats, segments, tallies
+from distroml.runtime.script.inside.injected.workdir.undo import delegation, repeats, tallies
 from distroml.runtime.script.inside.injected.workdir.undo.recording import ownership
 from distroml.spec import FEW_HOSTS
 
@@ -62,7 +62,7 @@ class Records:
     def discard_own(self) -> None:
         """Remove the records of a run that has not trained, which would push out those that the state needs."""
         if self._top:
-            segments.remove_together(os.path.join(self._top, self.run_id))
+            delegation.remove_together(os.path.join(self._top, self.run_id))
             with suppress(OSError):
                 os.rmdir(self._top)
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from distroml.runtime.script.inside.injected.workdir.undo.recording import holding
+from distroml.runtime.script.inside.injected.workdir.undo.recording import holding, ownership
 from tests.runtime.script.inside.injected.workdir.undo.starts import FAILED, KILLED, Run
 from tests.runtime.script.inside.injected.workdir.undo.test_continuing import stopped
 from tests.runtime.script.inside.injected.workdir.undo.test_rollback import (
@@ -21,6 +21,12 @@ from tests.runtime.script.inside.injected.workdir.undo.test_rollback import (
 )
 
 pytestmark = pytest.mark.integration
+
+
+@pytest.fixture(params=["by each", "by one for all"])
+def however_read(request, monkeypatch):
+    if request.param == "by one for all":
+        monkeypatch.setattr(ownership, "MAX_READ_BY_EACH", 0)
 
 
 def wants_no_folder():
@@ -85,6 +91,7 @@ GUARDS = [
 
 
 @pytest.mark.parametrize("guard", GUARDS)
+@pytest.mark.usefixtures("however_read")
 def test_a_second_setup_gets_past_the_guard_and_leaves_no_trace(tmp_path, guard):
     script = guarded_by(guard)
     expected, run = Run(tmp_path / "calm", script).finish(), Run(tmp_path, script)
@@ -94,6 +101,7 @@ def test_a_second_setup_gets_past_the_guard_and_leaves_no_trace(tmp_path, guard)
     assert [line for line in run.warnings if line.startswith("distroml")] == []
 
 
+@pytest.mark.usefixtures("however_read")
 def test_files_whose_writes_are_sampled_are_hidden_too(tmp_path):
     script = guarded_by(wants_no_folder, samples=100)
     expected, run = Run(tmp_path / "calm", script).finish(), Run(tmp_path, script)
@@ -126,6 +134,7 @@ def test_a_kill_before_any_file_operation_of_a_second_setup_is_repaired(tmp_path
     assert number > 20
 
 
+@pytest.mark.usefixtures("however_read")
 def test_older_files_and_those_of_others_stay_visible(tmp_path):
     def script(start):
         print("sees", *sorted(glob.glob("*") + glob.glob("*/*")))
@@ -146,6 +155,22 @@ def test_older_files_and_those_of_others_stay_visible(tmp_path):
     assert "shared/notes and its folder are not hidden" in run.said
 
 
+def test_a_folder_that_another_has_written_since_its_survey_does_not_give_way(
+    tmp_path, monkeypatch
+):
+    monkeypatch.setattr(ownership, "MAX_READ_BY_EACH", 0)
+
+    def guard():
+        assert not os.path.exists("runs/out")
+        os.system("[ ! -d runs/out ] || echo by hand > runs/out/step-1/notes")
+        renames_a_draft()
+
+    run = Run(tmp_path, guarded_by(guard))
+    run.hides_files = True
+    assert (run.start("step 5"), run.start()) == (KILLED, FAILED)
+    assert run.files["runs/out/step-1/notes"] == b"by hand\n"
+
+
 def test_a_hidden_save_that_cannot_be_held_is_set_aside(tmp_path, monkeypatch):
     monkeypatch.setattr(holding, "ROOM_FACTOR", 2**60)
     run = Run(tmp_path, guarded_by(wants_no_folder))
@@ -154,6 +179,7 @@ def test_a_hidden_save_that_cannot_be_held_is_set_aside(tmp_path, monkeypatch):
     assert load(run.folder / ".set-aside/run/undone-2/runs/out/last.pt") == 4
 
 
+@pytest.mark.usefixtures("however_read")
 def test_a_chain_of_continued_runs_gets_past_the_guard(tmp_path):
     def script(start):
         wants_no_folder()
@@ -168,6 +194,7 @@ def test_a_chain_of_continued_runs_gets_past_the_guard(tmp_path):
     assert run.finish() == Run(tmp_path / "calm", script).finish()
 
 
+@pytest.mark.usefixtures("however_read")
 def test_a_continued_run_is_refused_a_folder_that_another_has_written_since(tmp_path):
     run = stopped(tmp_path, guarded_by(wants_no_folder))
     run.end_launch()

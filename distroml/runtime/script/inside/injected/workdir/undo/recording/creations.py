@@ -45,6 +45,8 @@ class Creations:
     """One process's list. It stays in memory until ``keep_in``, so a script without snapshots writes none."""
 
     def __init__(self) -> None:
+        self.before_making: Callable[[str], None] = lambda path: None
+        """Gets each path that is newly listed as ``MADE``."""
         self._rows: dict[tuple[str, str], Row] = {}
         self._counts: dict[bytes, int] = {}
         """The number of calls for each shape of path, as the script has written it."""
@@ -78,6 +80,9 @@ class Creations:
                 self._rows[kind, path] = row
                 added.append(row)
         self._write(self._files, added)
+        for kind, path, *_ in added:
+            if kind == MADE:
+                self.before_making(path)
 
     def touch(self) -> None:
         """Note that the process is still at work."""

@@ -9,26 +9,24 @@ from __future__ import annotations
 import contextlib
 import errno
 import fcntl
-import functools
 import os
 import stat
-import time
 
-from .... import callers, line
-from ....hooks.features import say
+from .... import callers
 from ....hooks.table import UNDO
 from ....standby.patches import Patches
 from ... import events
 from ...events.decoding import absolute
 from ...save_files import unfollowed
 from ..segments import FAILED
-from . import creations, ownership
+from . import creations
 from .changes import MAKING, tree_of
+from .hidden_paths import HiddenPaths
 from .hiding import Entries
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
+    from collections.abc import Callable
     from typing import Any
 
     from ...events import Event
@@ -40,10 +38,9 @@ class FreshView:
 
     def __init__(self, recorder: Recorder) -> None:
         self._recorder, self._patches = recorder, Patches(UNDO)
-        self._began_ns = time.clock_gettime_ns(line.FILE_CLOCK)
-        self.generation, self._has_explained = recorder.generation, False
+        self.generation = recorder.generation
         with callers.Unseen():
-            self._owned = recorder.owned()
+            self._hidden = HiddenPaths(recorder)
         self._patches.steer(os, ("stat", "lstat"), self._stat)
         self._patches.steer(os, ("access",), self._access)
         self._patches.steer(os, ("listdir", "scandir"), self._list)
@@ -71,13 +68,11 @@ class FreshView:
             return found
         with callers.Unseen():
             given = f"/proc/self/fd/{path}" if type(path) is int else os.fsdecode(path or os.curdir)
-            folder = os.path.realpath(given)
-        again = functools.lru_cache(None)(self._made_again)
+            is_hidden = self._hidden.among_entries(os.path.realpath(given))
 
         def is_shown(entry: Any) -> bool:
-            inner = os.path.join(folder, os.fsdecode(getattr(entry, "name", entry)))
             with callers.Unseen():
-                return not UNDO.safely(self._is_hidden, inner, again)
+                return not UNDO.safely(is_hidden, os.fsdecode(getattr(entry, "name", entry)))
 
         shown = filter(is_shown, found)
         return list(shown) if isinstance(found, list) else Entries(shown, found.close)
@@ -89,44 +84,14 @@ class FreshView:
         if not (self._applies() and (path := absolute(given, directory))):
             return False
         with callers.Unseen():
-            return bool(UNDO.safely(self._is_hidden, unfollowed(path), self._made_again))
-
-    def _made_again(self) -> Collection[str]:
-        recorder = self._recorder
-        return ownership.made_in(recorder.run, recorder.folder, recorder.generation)
-
-    def _is_hidden(self, path: str, made_again: Callable[[], Collection[str]]) -> bool:
-        if not (self._owned.may_include(path) and self._recorder.outputs.includes(path)):
-            return False
-        try:
-            return not self._first_visible(path, made_again())
-        except OSError:
-            return False
-
-    def _first_visible(self, path: str, again: Collection[str]) -> str:
-        """Return a path at or below ``path`` that this start has made or that is not the run's own, or ""."""
-        status = os.lstat(path)
-        is_folder = stat.S_ISDIR(status.st_mode)
-        if path in again or (status.st_mtime_ns >= self._began_ns and not is_folder):
-            return path
-        if not self._owned.includes(path, status):
-            self._explain(path)
-            return path
-        inner = (os.path.join(path, name) for name in (os.listdir(path) if is_folder else ()))
-        return next(filter(None, (self._first_visible(part, again) for part in inner)), "")
-
-    def _explain(self, path: str) -> None:
-        if not self._has_explained:
-            self._has_explained = True
-            name = path.replace(self._recorder.folder + os.sep, "")
-            say(f"{name} and its folder are not hidden, since it is not provably the run's own")
+            return bool(UNDO.safely(self._hidden.includes, unfollowed(path)))
 
     def _on_event(self, event: Event) -> None:
         if not event.path:
             return
         recorder = self._recorder
         with callers.Unseen():
-            if not self._is_hidden(path := creations.path_of(event), self._made_again):
+            if not self._hidden.includes(path := creations.path_of(event)):
                 return
             try:
                 with recorder.log.lock, open(
@@ -134,7 +99,8 @@ class FreshView:
                 ) as lock:
                     with contextlib.suppress(OSError):  # some file systems have no locks
                         fcntl.flock(lock, fcntl.LOCK_EX)
-                    if self._is_hidden(path, self._made_again):  # or another rank was faster
+                    # Another rank may have been faster. What is about to be taken away is examined anew.
+                    if self._hidden.includes(path, trusts_surveys=event.kind == events.MKDIR):
                         self._make_way(event, path)
             except OSError as error:  # a failed call is better than the loss of the file
                 event.error = error

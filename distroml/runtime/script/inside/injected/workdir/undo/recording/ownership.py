@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import json
 import os
@@ -9,6 +10,7 @@ import stat
 from typing import NamedTuple
 
 from ... import events
+from .. import delegation
 from .creations import ALIKE, MADE, SUFFIX, TOUCH_S
 
 TYPE_CHECKING = False
@@ -21,6 +23,9 @@ if TYPE_CHECKING:
 LISTS, RECORDS = "made", "appends"
 """The folder for the lists in a run's directories, and the folder in a state directory that has one for each run."""
 FOREVER = 2**63
+MAX_READ_BY_EACH = 256
+"""The number of lists in a directory, or of a run's entries in a folder, above which one process reads them for all."""
+_SUMMARY = "summary"
 _MARGIN_NS = round(2 * TOUCH_S * 1e9)
 
 
@@ -49,6 +54,11 @@ class Ownership:
     def may_include(self, path: str) -> bool:
         return path in self.made or events.shape_of(path).decode() in self.alike
 
+    def crowded(self) -> set[bytes]:
+        """Return the shapes of the folders in which the run has made many entries."""
+        counts = collections.Counter(events.shape_of(os.path.dirname(path)) for path in self.made)
+        return {shape for shape, count in counts.items() if count > MAX_READ_BY_EACH}
+
     def includes(self, path: str, status: os.stat_result) -> bool:
         """Return whether the run has made a real path, and nobody has written it since the run. A folder's entries do not count."""
         modified_ns, is_folder = status.st_mtime_ns, stat.S_ISDIR(status.st_mode)
@@ -65,28 +75,25 @@ def directories(run: Run, folder: str) -> tuple[str, str]:
 
 def of_run(run: Run, folder: str, state: str, generation: int) -> Ownership:
     """Return what the starts before a generation have made. ``state`` is the state directory, or ""."""
+    attempt = f"{os.path.basename(run.directory)}-{generation}"
     lists = [
         listed._replace(until_ns=FOREVER)
         for directory in directories(run, folder)
-        for listed in _read(directory, range(generation))
+        for listed in _lists_in(directory, generation, attempt)
     ]
     with contextlib.suppress(OSError):
         for name in os.listdir(os.path.join(state, RECORDS)) if state else ():
             if name != os.path.basename(run.directory):
-                lists += _read(os.path.join(state, RECORDS, name), range(FOREVER))
+                lists += _lists_in(os.path.join(state, RECORDS, name), FOREVER, attempt)
     return Ownership(lists)
 
 
-def made_in(run: Run, folder: str, generation: int) -> set[str]:
-    """Return the paths that the ranks of one generation have made so far."""
-    only = range(generation, generation + 1)
-    found = (_read(directory, only) for directory in directories(run, folder))
-    return Ownership(listed for lists in found for listed in lists).made
-
-
 def existing(owned: Ownership) -> Iterator[str]:
-    """Yield the listed paths that are still there, and still the run's own, each folder before its entries."""
-    for path in sorted(owned.made):
+    """Yield the listed paths that are still there, and still the run's own.
+
+    They are not sorted, so that the first comes soon even if the run has removed all of its early saves.
+    """
+    for path in owned.made:
         with contextlib.suppress(OSError):
             if owned.includes(path, os.lstat(path)):
                 yield path
@@ -99,17 +106,30 @@ def inherited(owned: Ownership) -> list[Row]:
         for shape, found in owned.alike.items()
     ]
     alike = [(ALIKE, shape, from_ns, to_ns % FOREVER) for shape, from_ns, to_ns in spans]
-    return alike + [(MADE, path, 0, 0) for path in existing(owned)]
+    return alike + [(MADE, path, 0, 0) for path in sorted(existing(owned))]
 
 
-def _read(directory: str, generations: range) -> list[Listed]:
+def _lists_in(directory: str, before: int, attempt: str) -> list[Listed]:
+    """Return a directory's lists of the generations before ``before``."""
+    try:
+        names = [name for name in os.listdir(directory) if name.endswith(SUFFIX)]
+    except OSError:
+        return []
+    files = [os.path.join(directory, name) for name in names if int(name.split("-")[0]) < before]
+    if len(files) <= MAX_READ_BY_EACH:
+        return _read(files)
+    summary = os.path.join(directory, _SUMMARY)
+    return [
+        Listed(*one) for one in delegation.computed_once(summary, attempt, lambda: _read(files))
+    ]
+
+
+def _read(files: Iterable[str]) -> list[Listed]:
     lists = []
-    with contextlib.suppress(OSError):
-        for name in os.listdir(directory):
-            if name.endswith(SUFFIX) and int(name.partition("-")[0]) in generations:
-                with open(os.path.join(directory, name)) as file:
-                    until_ns = os.fstat(file.fileno()).st_mtime_ns + _MARGIN_NS
-                    lists.append(Listed(list(_rows_in(file)), until_ns))
+    for path in files:
+        with contextlib.suppress(OSError), open(path) as file:
+            until_ns = os.fstat(file.fileno()).st_mtime_ns + _MARGIN_NS
+            lists.append(Listed(list(_rows_in(file)), until_ns))
     return lists
 
 
