@@ -67,7 +67,7 @@ class Run:
                 env=os.environ | variables,
                 stdout=stdout,
                 stderr=stderr,
-                timeout=120,
+                timeout=280,  # torch.compile with an empty cache takes minutes on a busy machine
             )
             told = map(json.loads, (messages.read() or b"").splitlines())
         refusals = [str(obstacles.named(*fields[0])) for kind, *fields in told if kind == "Refuses"]

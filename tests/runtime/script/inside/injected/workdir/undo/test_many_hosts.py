@@ -54,6 +54,7 @@ class Host(Run):
         return int(Path(self.directory, "calls").read_text())
 
     def _be_the_script(self, kills):
+        os.nice(10)  # or so many processes would starve the tests beside them
         calls, leave = Calls(), os._exit
 
         def note_and_leave(code):
