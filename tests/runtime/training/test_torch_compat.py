@@ -47,6 +47,7 @@ NOT_OF_TORCH = {
         "lightning_fabric._FabricDataLoader",
     },
     "runtime/script/inside/state/inventory/epoch_numbers.py": {"_epoch"},
+    "runtime/script/inside/state/loaders/batches.py": {"_inner"},
     "runtime/script/inside/state/loaders/inputs.py": {
         "_initial_iter_for_state_dict",
         "_state_dict",
@@ -55,6 +56,7 @@ NOT_OF_TORCH = {
         "._fetch_batches",
         "_fetch_batches",
         "_stop_iteration",
+        "loader._drop_last",
         "loader._stop_iteration",
         "self._loader._stop_iteration",
     },
@@ -64,6 +66,7 @@ NOT_OF_TORCH = {
     "runtime/script/inside/fronts/frameworks/trainer/saves.py": {
         "transformers.trainer:Trainer._rotate_checkpoints"
     },
+    "runtime/script/inside/fronts/frameworks/trainer/sizing.py": {"_size"},
     "runtime/script/inside/fronts/loops/nest.py": {"_objects"},
     "runtime/script/inside/state/edits/schedules.py": {"_momentum"},
     "runtime/script/inside/injected/standby/guard/policy.py": {"__KMP_REGISTERED_LIB_"},

@@ -23,6 +23,7 @@ from distroml.runtime.script.inside.injected.hooks.table import IN_PLACE
 from distroml.runtime.script.inside.patching import replaced
 from distroml.runtime.script.inside.state import resizes
 from distroml.runtime.script.inside.state.edits import edit, schedules
+from distroml.runtime.training.torch_compat import STEP_COUNT
 
 _NAMES: Final = ("the batch", "gradient_accumulation_steps")
 _Keywords = list[dict[str, int]]
@@ -174,7 +175,7 @@ class Sizing:
             for _ in range(self.course.scheduler_steps):
                 if (
                     not hasattr(scheduler, "total_steps")
-                    or scheduler._step_count <= scheduler.total_steps
+                    or getattr(scheduler, STEP_COUNT) <= scheduler.total_steps
                 ):
                     step(wrapper, *arguments, **named)
 
