@@ -27,6 +27,8 @@ NEEDS = {
     "frameworks": "needs the packages of the extra 'frameworks'",
     "namespaces": "needs root, for namespaces, mounts or other users",
 }
+SLOW_TIMEOUT_S = 400
+"""The time after which a slow test counts as hung, unless it has its own. Some need three minutes beside two others."""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -44,6 +46,13 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     """Keep the quick tier from importing other tiers' files, which takes time and packages that may be missing."""
     is_asked = config.getoption("tier") == QUICK and collection_path.match("test_*.py")
     return True if is_asked and not may_have_quick_tests(collection_path) else None
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    # The option is missing where tests of the suite run pytest without its plugins.
+    is_unset = item.config.getoption("timeout", default=0) is None
+    if is_unset and tier_of(item) == SLOW and not item.get_closest_marker("timeout"):
+        item.add_marker(pytest.mark.timeout(SLOW_TIMEOUT_S))
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -79,7 +79,6 @@ def test_a_rank_discards_its_saves_and_events_and_keeps_its_loaders(run: Run) ->
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)
 def test_torch_compiles_into_its_real_cache(run: Run) -> None:
     before, cache = run.state(), run.top / "cache"
     run.succeed(
