@@ -329,7 +329,11 @@ def end(run: Run, rank: int | None = None, *, has_failed: bool = False) -> list[
     for root in run.roots():
         place = os.path.dirname(root)
         found = segments.segments_in(root)
-        own = [one for one in found if one.node == run.node and rank in (None, one.rank)]
+        own = [
+            segment
+            for segment in found
+            if segment.node == run.node and rank in (None, segment.rank)
+        ]
         if root != run.own_root:
             aside = Aside(
                 run,

@@ -582,7 +582,7 @@ def _current_directory() -> str:
 
 
 def _least(sizes: list[dict[str, int]]) -> dict[str, int]:
-    rows = (row for one in sizes for row in one.items())
+    rows = (row for of_rank in sizes for row in of_rank.items())
     return dict(sorted(rows, key=lambda row: row[1], reverse=True))
 
 

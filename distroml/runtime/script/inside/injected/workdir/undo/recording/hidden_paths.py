@@ -92,7 +92,9 @@ class HiddenPaths:
         def survey() -> list[str]:
             paths = (os.path.join(folder, name) for name in os.listdir(folder))
             own = filter(self._owned.may_include, paths)
-            return [os.path.basename(one) for one in own if self._is_untouched(one, self._surveyed)]
+            return [
+                os.path.basename(path) for path in own if self._is_untouched(path, self._surveyed)
+            ]
 
         # On the folder's file system, since another host may have a different folder at this path.
         run = self._recorder.run

@@ -118,10 +118,10 @@ def _lists_in(directory: str, before: int, attempt: str) -> list[Listed]:
     files = [os.path.join(directory, name) for name in names if int(name.split("-")[0]) < before]
     if len(files) <= MAX_READ_BY_EACH:
         return _read(files)
-    summary = os.path.join(directory, _SUMMARY)
-    return [
-        Listed(*one) for one in delegation.computed_once(summary, attempt, lambda: _read(files))
-    ]
+    summary = delegation.computed_once(
+        os.path.join(directory, _SUMMARY), attempt, lambda: _read(files)
+    )
+    return [Listed(rows, until_ns) for rows, until_ns in summary]
 
 
 def _read(files: Iterable[str]) -> list[Listed]:
