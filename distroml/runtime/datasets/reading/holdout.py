@@ -57,7 +57,8 @@ def spread_ids(count: int, samples: int) -> Numbers:
     length, extra = divmod(samples, stretches)
     borders = numbers * length + numbers * extra // stretches
     offsets = hashed(numbers[:-1], key_of(_METHOD)) % np.diff(borders).astype(np.uint64)
-    return borders[:-1] + offsets.astype(np.int64)
+    ids: Numbers = borders[:-1] + offsets.astype(np.int64)
+    return ids
 
 
 class _Selection:
