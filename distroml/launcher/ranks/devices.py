@@ -20,9 +20,11 @@ from torch.distributed.run import determine_local_world_size
 answer = determine_local_world_size(sys.argv[1])
 """
 _BIND: Final = """
+from inspect import signature
 from torch.numa.binding import AffinityMode, NumaOptions, _get_logical_cpus_to_bind_to as cpus_of
 options = NumaOptions(AffinityMode(sys.argv[1]))
-answer = [sorted(cpus_of(gpu_index=gpu, numa_options=options)) for gpu in range(int(sys.argv[2]))]
+index = "device_index" if "device_index" in signature(cpus_of).parameters else "gpu_index"  # before 2.14
+answer = [sorted(cpus_of(**{index: gpu}, numa_options=options)) for gpu in range(int(sys.argv[2]))]
 """
 
 

@@ -13,6 +13,7 @@ if sys.argv == ["-c", "node", "2"]:
     import torch.numa.binding as binding
     cpus = sorted(os.sched_getaffinity(0))
     binding._get_numa_node_index_for_gpu_index = lambda *, gpu_index: gpu_index
+    binding._get_numa_node_index_for_device_index = lambda *, device_index: device_index
     binding._get_allowed_logical_cpu_indices_for_numa_node = lambda *, numa_node_index: {cpus[-numa_node_index]}
 """
 
@@ -31,3 +32,4 @@ def test_without_gpus_the_ranks_run_unbound(launch):
     run.exits(0)
     assert run.out == f"0: {sorted(os.sched_getaffinity(0))}\n"
     assert "--numa-binding has no effect" in run.err
+    assert "TypeError" not in run.err
