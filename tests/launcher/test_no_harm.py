@@ -37,17 +37,36 @@ def test_a_torch_that_is_too_new_for_the_store_gets_its_own(launch):
     assert "torch is too new" in run.story
 
 
-def test_a_script_on_two_hosts_may_name_the_master_port_itself(launch, port, tmp_path):
-    script = """
+@pytest.mark.parametrize("method", ["tcp://127.0.0.1:{}", "env://"], ids=["tcp", "env"])
+def test_a_script_on_two_hosts_may_name_the_master_port_itself(launch, method, port, tmp_path):
+    script = f"""
         import torch.distributed as dist
+        if sys.argv[1] == "env://":
+            os.environ.update(MASTER_ADDR="localhost", MASTER_PORT="{port}")
         dist.init_process_group("gloo", init_method=sys.argv[1], rank=rank, world_size=2)
         dist.barrier()
         dist.destroy_process_group()
     """
-    line = f"--nnodes 2 --no-standby --master-port {port} script.py tcp://127.0.0.1:{port}"
+    line = f"--nnodes 2 --no-standby --master-port {port} script.py {method.format(port)}"
     env = {"XDG_CACHE_HOME": str(tmp_path)}
     for run in [launch(f"--node-rank {rank} {line}", script, env=env) for rank in range(2)]:
         run.exits(0)
+
+
+@pytest.mark.parametrize("method", ["tcp://127.0.0.1:{}", "env://"], ids=["tcp", "env"])
+def test_a_script_may_name_the_host_of_c10d_itself(launch, method, port):
+    """torchrun runs the first case only before torch 2.14."""
+    script = """
+        import datetime, torch.distributed as dist
+        os.environ["MASTER_ADDR"] = "localhost"
+        dist.init_process_group("gloo", sys.argv[1], datetime.timedelta(seconds=60), rank=rank, world_size=2)
+        dist.barrier()
+        dist.destroy_process_group()
+    """
+    line = f"--nproc_per_node 2 --no-standby --rdzv_backend c10d --rdzv_endpoint 127.0.0.1:{port}"
+    run = launch(f"{line} script.py {method.format(port)}", script)
+    run.exits(0)
+    assert "failed to bind" not in run.err
 
 
 def test_a_recovery_in_place_does_not_overwrite_the_launchers_output(launch, tmp_path):

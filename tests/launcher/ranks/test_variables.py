@@ -27,15 +27,16 @@ def test_each_host_has_its_own_role(launch, by, address, port, tmp_path):
 def test_a_script_may_name_the_port_of_c10d_itself(launch, by, port):
     script = """
         import datetime, torch.distributed as dist
-        timeout = datetime.timedelta(seconds=60)
-        dist.init_process_group("gloo", sys.argv[1], timeout, rank=rank, world_size=2)
-        say(os.environ["TORCHELASTIC_USE_AGENT_STORE"])
+        os.environ.update(MASTER_ADDR="localhost", MASTER_PORT=sys.argv[1])
+        dist.init_process_group("gloo", timeout=datetime.timedelta(seconds=60))
+        say("{TORCHELASTIC_USE_AGENT_STORE} {MASTER_ADDR}:{MASTER_PORT}".format_map(os.environ))
         dist.destroy_process_group()
     """
     line = f"--nproc_per_node 2 --rdzv_backend c10d --rdzv_endpoint 127.0.0.1:{port}"
-    run = launch(f"{line} script.py tcp://127.0.0.1:{port}", script, by=by)
+    run = launch(f"{line} script.py {port}", script, by=by)
     run.exits(0)
-    assert run.out == "True\nTrue\n"
+    assert run.out == f"True localhost:{port}\n" * 2
+    assert "failed to bind" not in run.err
 
 
 def test_a_recorded_error_reaches_the_launchers_error_file(launch, by, tmp_path):

@@ -27,7 +27,7 @@ from .workdir.undo.recording.creations import Creations
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
     from typing import Any, NoReturn
 
     from .evidence.watching.replicas.groups import Ranks
@@ -732,11 +732,28 @@ def _create_store(
     """Connect to the worker's c10d store, or let a script that chose another port host its own there."""
     store_host, _, store_port = os.environ.get("DISTROML_STORE", "").rpartition(":")
     is_endpoint = str(port) == os.environ.get(line.ENDPOINT_PORT) and not line.is_under_torchrun()
+    variables = {}
     if str(port) == store_port or (is_endpoint and store_port):
         host, port = store_host.strip("[]"), int(store_port)  # also if the script says "localhost"
+        # From torch 2.14 on, rank 0 hosts a store at any address that these variables do not name.
+        variables = {"MASTER_ADDR": host, "MASTER_PORT": store_port}
     elif not line.is_under_torchrun():
         os.environ["TORCHELASTIC_USE_AGENT_STORE"] = "False"
-    return launchers.without_earlier_keys(create(host, port, *more, **named))
+    with _with_variables(**variables):
+        return launchers.without_earlier_keys(create(host, port, *more, **named))
+
+
+@contextlib.contextmanager
+def _with_variables(**variables: str) -> Iterator[None]:
+    """Set environment variables for a block, and then restore the script's own values."""
+    before = {name: os.environ[name] for name in variables if name in os.environ}
+    os.environ.update(variables)
+    try:
+        yield
+    finally:
+        for name in variables.keys() - before.keys():
+            os.environ.pop(name, None)
+        os.environ.update(before)
 
 
 def _initialize_jax(
