@@ -80,12 +80,16 @@ def computed_once(file: str, attempt: str, compute: Callable[[], Any]) -> Any:
             continue
         except OSError:
             break
+        is_published = False
         try:
-            _publish(file, attempt, value := compute(), before)
-        except BaseException:
+            value = compute()
+            is_published = _publish(file, attempt, value)
+        finally:
             with contextlib.suppress(OSError):
-                os.unlink(claim)
-            raise
+                if not is_published:
+                    os.unlink(claim)
+                # Old records are pruned by their folder's time.
+                os.utime(os.path.dirname(file), ns=(before.st_atime_ns, before.st_mtime_ns))
         return value
     return compute()
 
@@ -103,19 +107,18 @@ def remove_together(directory: str) -> None:
         os.rmdir(directory)
 
 
-def _publish(file: str, attempt: str, value: Any, folder: os.stat_result) -> None:
-    """Write a result, or else withdraw the claim to it. The folder keeps its time, by which old records are pruned."""
-    claim = f"{file}-{attempt}"
+def _publish(file: str, attempt: str, value: Any) -> bool:
+    """Write a result, and return whether that has worked."""
+    draft = f"{file}-{attempt}.next"
     try:
-        with open(draft := f"{claim}.next", "w") as result:
+        with open(draft, "w") as result:
             result.write(f"{attempt}\n{json.dumps(value)}")
         os.replace(draft, file)
     except OSError:
-        for path in (draft, claim):
-            with contextlib.suppress(OSError):
-                os.unlink(path)
-    with contextlib.suppress(OSError):
-        os.utime(os.path.dirname(file), ns=(folder.st_atime_ns, folder.st_mtime_ns))
+        with contextlib.suppress(OSError):
+            os.unlink(draft)
+        return False
+    return True
 
 
 def _tasks_in(root: str) -> set[str]:

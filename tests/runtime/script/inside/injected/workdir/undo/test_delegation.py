@@ -37,10 +37,12 @@ def test_nobody_waits_for_a_result_that_cannot_come(tmp_path, monkeypatch, obsta
     file = str(tmp_path / "gone/summary" if obstacle == "no folder" else tmp_path / "summary")
     if obstacle == "no room":
         os.symlink("/dev/full", f"{file}-1.next")
+    os.utime(tmp_path, (1000, 1000))
     if obstacle == "an error":
         with pytest.raises(ZeroDivisionError):
             computed_once(file, "1", lambda: 1 / 0)
     assert [computed_once(file, "1", lambda: 7) for _ in range(2)] == [7, 7]
+    assert tmp_path.stat().st_mtime == 1000
 
 
 def test_those_who_come_during_a_round_share_the_next(tmp_path, monkeypatch):
