@@ -66,6 +66,10 @@ def _rehearse(recording: Path) -> None:
         recording.with_suffix(".new").write_bytes(data)
         recording.with_suffix(".new").replace(recording)
 
+    def await_release(wake: Callable[[], object] = bool) -> None:
+        held.clear()
+        wake()
+
     def refuse(obstacle: Obstacle) -> None:
         print(f"the rehearsal is refused: {obstacle}", flush=True)
         recording.unlink()
@@ -79,7 +83,7 @@ def _rehearse(recording: Path) -> None:
         recording=recording.read_bytes,
         begin_steps=lambda: None,
         skips_steps=lambda: print(DRY_STEP),
-        await_release=held.clear,
+        await_release=await_release,
         refuse=refuse,
     )
 

@@ -228,8 +228,20 @@ def _native_in_replay(name: str) -> property:
     )
 
 
+def _devices(group: WaitingGroup) -> list[torch.device]:
+    """Return the devices of a group's backends. A newcomer has none, and shows only the CPU, if the script's backend serves it.
+
+    Torch checks for the CPU before ``monitored_barrier`` and ``async_save``.
+    """
+    if not link.is_replayed:
+        return group.devices
+    native = getattr(super(DetachableGroup, group), torch_compat.DEVICE_TYPES)
+    return native or [device for device in group.devices if device.type == "cpu"]
+
+
+setattr(WaitingGroup, torch_compat.DEVICE_TYPES, property(_devices))
 for _each in (
-    *("abort", "get_backend", torch_compat.backend_of.__name__, torch_compat.DEVICE_TYPES),
+    *("abort", "get_backend", torch_compat.backend_of.__name__),
     *(torch_compat.start_coalescing.__name__, torch_compat.end_coalescing.__name__),
 ):
     setattr(WaitingGroup, _each, _native_in_replay(_each))
