@@ -61,7 +61,7 @@ class SlowRanks(Check):
         self._told = verdicts.causes_in(reported)
         self._processors, self._queue = processors_id(), RunQueue()
         self._queued_s = self._queue.waited_s()
-        self._read_s = self._began_s = self._waited_s = self._summed_s = 0.0
+        self._read_s = self._began_s = self._waited_s = self._summed_s = self._finished_s = 0.0
         self._step = 0
         self._last_pace = Pace()
         self._is_telling = False
@@ -92,6 +92,9 @@ class SlowRanks(Check):
         self._summed_s = time.perf_counter()
         self._waited_s += self.context.step_context.waited_s
 
+    def after_finish(self) -> None:
+        self._finished_s = time.perf_counter()
+
     def after_step(self, totals: StepTotals) -> None:
         self._last_pace = self._pace()
         if self._is_telling and not self._has_tried:
@@ -103,8 +106,10 @@ class SlowRanks(Check):
 
     def _pace(self) -> Pace:
         compute_s = max(0.0, self._summed_s - self._began_s - self._waited_s)
-        update_s = time.perf_counter() - self._summed_s
-        return self._pace_of(self._waited_s, self._read_s, compute_s, update_s)
+        update_s = self._finished_s - self._summed_s
+        # After the attempt the ranks may exchange metrics, where they wait for one whose update is slow.
+        waited_s = self._waited_s + time.perf_counter() - self._finished_s
+        return self._pace_of(waited_s, self._read_s, compute_s, update_s)
 
     def _pace_of(self, waited_s: float, read_s: float, compute_s: float, update_s: float) -> Pace:
         before_s = self._queued_s

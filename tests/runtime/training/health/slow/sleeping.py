@@ -78,4 +78,4 @@ class Adapter(distroml.FrameworkAdapter):
             state, batch.pair() if isinstance(batch, Opaque) else batch, dist
         )
         time.sleep(SLOW_S * self.is_on("slow_update"))
-        return stepped
+        return (stepped[0], {"metric": 1.0}) if options.get("has_metrics") else stepped

@@ -114,6 +114,7 @@ def test_a_slow_host_and_heavy_data_elsewhere_are_told_apart(agent):
     [
         ("abc", {"slow_reading": "b"}, "rank 1 on node b is slow to read its samples"),
         ("abc", {"slow_update": "b"}, "rank 1 on node b is slow after the backward pass"),
+        ("abc", {"slow_update": "b", "has_metrics": True}, "b is slow after the backward pass"),
         ("abc", {"logging_rank": 0}, "rank 0 on node a does more work"),
         ("abc", {"logging_rank": 2, "strategy": "local_sgd"}, "rank 2 on node c does more work"),
         ("aaa", {"slow_rank": 1}, "no other node has a rank to compare with"),
