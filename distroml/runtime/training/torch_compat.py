@@ -504,6 +504,15 @@ GROWTH_TRACKER: Final = _attribute(Part.TRAINING, "GradScaler._growth_tracker", 
 LOADER_ITERATOR: Final = _attribute(Part.TRAINING, "DataLoader._iterator", lambda: DataLoader([]))
 """The attribute in which a ``DataLoader`` with ``persistent_workers`` stores its iterator and worker processes."""
 LoaderIterator: type = _object(Part.CALLBACKS, "torch.utils.data.dataloader:_BaseDataLoaderIter")
+loader_worker_loop: Callable[..., None] = _object(
+    Part.TRAINING, "torch.utils.data._utils.worker:_worker_loop"
+)
+"""The function that torch runs in each worker process of a ``DataLoader``."""
+
+
+def set_loader_worker_loop(loop: Callable[..., None]) -> None:
+    """Make the worker processes that any ``DataLoader`` starts from now on run ``loop``."""
+    setattr(sys.modules[loader_worker_loop.__module__], loader_worker_loop.__name__, loop)
 
 
 def _loader_iterator() -> object:

@@ -25,6 +25,7 @@ from distroml.runtime.training.adapter.job_data import (
 )
 from distroml.runtime.training.batches.data_generators import find_generators, keep_data_generators
 from distroml.runtime.training.batches.indexed import BatchSource, Dataset, as_dataset
+from distroml.runtime.training.batches.loader_workers import seed_loader_workers
 from distroml.runtime.training.batches.min_batch import least_samples
 from distroml.runtime.training.batches.registered import Registered
 from distroml.runtime.training.batches.streamed import is_stream
@@ -191,6 +192,7 @@ def prepare(
         adapter=adapter,
         modules={name: generators for name, generators in by_module.items() if generators},
     )
+    seed_loader_workers([f"{module}.{name}" for module in by_module for name in by_module[module]])
     before_data = find_generators({"self": adapter})
     seed_build(seed, DATA)
     dataset, stream = _training_data(adapter, plan)

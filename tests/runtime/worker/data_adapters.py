@@ -119,6 +119,8 @@ class Splits(Slow):
 class LoadsAtRandom(Slow):
     """A loader with a process that lives on, a generator of its own and random samples."""
 
+    start_method = "fork"
+
     def build_dataloader(self, spec: distroml.JobSpec, shard: int, shards: int) -> DataLoader:
         part, _ = random_split(Noisy(), [40, 10])
         return DataLoader(
@@ -128,7 +130,12 @@ class LoadsAtRandom(Slow):
             generator=torch.Generator().manual_seed(0),
             num_workers=1,
             persistent_workers=True,
+            multiprocessing_context=self.start_method,
         )
+
+
+class LoadsInNewProcesses(LoadsAtRandom):
+    start_method = "forkserver"
 
 
 # --- data without length or index ------------------------------------------------------------------------------

@@ -54,6 +54,14 @@ def test_a_resume_draws_what_the_undisturbed_run_drew(agent: AgentStub, name: st
     resume_from(agent, spec, whole, agent.commit(whole, 5))
 
 
+@pytest.mark.slow
+def test_a_resume_draws_the_same_in_loader_workers_that_are_not_forked(agent: AgentStub) -> None:
+    spec = data_spec("LoadsInNewProcesses", 1, checkpointing={"every_n_steps": 15})
+    whole = finished(agent.run(spec))
+    resume_from(agent, spec, whole, agent.commit(whole, 15))
+    assert agent.log(whole[0]).count("each creates data_noise.GENERATOR anew") == 1
+
+
 def test_random_samples_belong_to_logical_shards(agent: AgentStub) -> None:
     """Fewer ranks draw the same for each shard, and for each part of an evaluation."""
     spec = data_spec("Augmented", 3)
