@@ -52,6 +52,9 @@ def imitate(system):
     importlib.import_module("sysconfig").get_config_vars()
     sys.modules["selectors"].DefaultSelector = sys.modules["selectors"].PollSelector
     sys.modules["tempfile"]._O_TMPFILE_WORKS = False
+    sys.modules["asyncio"].new_event_loop().close()  # the first one chooses the class of all
+    if hasattr(os, "process_cpu_count"):
+        os.process_cpu_count = os.cpu_count  # as on systems without sched_getaffinity
     sys.platform = system
     _hide(_ONLY_LINUX)
     sys.addaudithook(_refuse_proc)
@@ -121,7 +124,9 @@ def _windows():
     os.open, os.fsync, os.scandir = open_no_directory, sync_only_writable, scan_for_us
     os.stat, os.fstat = _without_permissions(os.stat), _without_permissions(os.fstat)
     select.select = select_no_files
-    sys.modules["shutil"]._use_fd_functions = False
+    shutil = sys.modules["shutil"]
+    shutil._use_fd_functions = False
+    shutil._rmtree_impl = shutil._rmtree_unsafe  # Python 3.14 has chosen it at the import
     for stream in (sys.stdout, sys.stderr):
         stream.reconfigure(encoding="cp1252")
 

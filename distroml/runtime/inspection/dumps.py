@@ -38,7 +38,7 @@ def parsed(
 
     Args:
         folders: paths under these folders are made relative.
-        forced: whether ``faulthandler`` wrote the dump. It names no threads, but lists main last.
+        forced: whether ``faulthandler`` wrote the dump. It lists the main thread last, and names none before Python 3.14.
     """
     threads: list[tuple[str, list[str]]] = []
     for line in dump.split("\n"):

@@ -71,13 +71,14 @@ def test_a_thread_that_keeps_the_gil_is_seen_each_time(start):
         def keep():
             libc = ctypes.PyDLL(None)
             libc.write(1, b"\\n", 1), libc.getchar()
-        (keeping := threading.Thread(target=keep)).start(), keeping.join()
+        (keeping := threading.Thread(target=keep, name="keeper")).start(), keeping.join()
     """)
     assert "did not respond" in dumps_of([process.pid], force=False)[process.pid].problem
+    name = "keeper" if sys.version_info >= (3, 14) else ""
     for _ in range(2):
         found = stacks_of(process.pid)
-        assert found.keys() == {"MainThread", ""}
-        assert (found[""].frames[-1], found[""].gil_held) == ("tü.py:5 in keep", True)
+        assert found.keys() == {"MainThread", name}
+        assert (found[name].frames[-1], found[name].gil_held) == ("tü.py:5 in keep", True)
         assert found["MainThread"].frames[0] == "tü.py:6 in <module>"
     process.communicate(b"\n")
     assert process.returncode == 0
