@@ -22,6 +22,5 @@ def jax_imported(warm_address: str, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def quick_compiler(monkeypatch: pytest.MonkeyPatch) -> None:
-    """For the processes that a test starts. Compiling is most of their time, and this halves it."""
+    """For the processes that a test starts, since compiling is most of their time."""
     monkeypatch.setenv("JAX_DISABLE_MOST_OPTIMIZATIONS", "1")
-    monkeypatch.setenv("XLA_FLAGS", "--xla_cpu_use_fusion_emitters=false")

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from distroml.model.jobs.health import RunHealth
 from distroml.runtime.training.checkpointing.checkpointer import read_checkpoint
 from tests.runtime.training import frameworks
-from tests.runtime.training.frameworks.extras import with_extras
+from tests.runtime.training.frameworks import extras
 from tests.runtime.training.health.divergence import spiking
 from tests.runtime.training.health.divergence.jobs import ADAPTERS, STRATEGIES, result_of, spoiled
 from tests.runtime.training.strategies.harness import ALL, Kill, job, play, undisturbed
@@ -134,17 +134,18 @@ def test_gpus_skip_the_same_and_wait_no_more_for_it(agent, gpu_agent, strategy):
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(extras.TIMEOUT_S)
 @pytest.mark.parametrize(
     ("framework", "entrypoint"),
     [("jax", "jax_adapters:Noisy"), ("tensorflow", "keras_adapters:Noisy")],
 )
 def test_other_frameworks_leave_no_trace_of_a_spike(agent, framework, entrypoint):
     def outcome(**health):
-        env = with_extras(Path(frameworks.__file__).parent / framework)
+        env = extras.with_extras(Path(frameworks.__file__).parent / framework)
         fields = {"framework": framework, "entrypoint": entrypoint, "env": env, "steps": 200}
-        ranks = agent.run(
-            job(workers=2, hyperparameters={"batch_size": 8}, health=health, **fields)
-        )
+        spec = job(workers=2, hyperparameters={"batch_size": 8}, health=health, **fields)
+        ranks = agent.start(spec, run_id=agent.new_run())
+        agent.wait_exit(ranks, extras.TIMEOUT_S)
         assert ranks[0].outcome is not None, agent.log(ranks[0])
         return ranks[0].outcome
 

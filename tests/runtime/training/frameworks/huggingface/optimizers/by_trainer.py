@@ -9,6 +9,7 @@ import multiprocessing
 import os
 import sys
 
+import libraries  # noqa: F401
 import torch
 from transformers import AutoModelForCausalLM, Trainer, TrainingArguments
 

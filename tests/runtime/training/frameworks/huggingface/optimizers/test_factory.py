@@ -87,7 +87,7 @@ def test_an_optimizer_trains_as_in_trainer_and_resumes_with_the_same_bits(
     fields = {"distributed": {"strategy": strategy}, "env": LIBRARIES}
     fields["dataset_options"] = {
         "evaluate_on": dataset,
-        "transform": f"{__package__}.find_torchao:unchanged",
+        "transform": f"{__package__}.libraries:unchanged",
     }
     job = node.train(dataset, section, **fields)
     resumed = node.train(dataset, section, init_from={"job": job["job_id"], "step": 3}, **fields)
