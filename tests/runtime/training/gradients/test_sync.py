@@ -260,13 +260,14 @@ def test_metrics_given_to_backward_are_means_over_the_batch(world_size: int) -> 
 
 def test_flags_of_any_rank_reach_all() -> None:
     def work(group: RankGroup) -> int:
-        dist = Dist(group)
-        state = Plain().new_state()
+        # The state's tracked values end with its adapter, and the size of a rank's note depends on them.
+        dist, adapter = Dist(group), Plain()
+        state = adapter.new_state()
         part = LocalBatch(None, 1, 3, 0, False)
         context = StepContext(dist, JobSpec())
         context.attach(state)
         requests = StepRequests(flags=2 if group.rank == 2 else 0)
-        attempt = StepAttempt(context, Plain(), state, [part], requests=requests)
+        attempt = StepAttempt(context, adapter, state, [part], requests=requests)
         totals = attempt.run(lambda *_: (state, {"loss": 1.0})).totals
         assert totals.loss == 1.0
         return totals.flags
@@ -285,7 +286,8 @@ def test_a_request_to_save_is_answered_once_every_rank_can(
     ready: tuple[int | None, ...], agreed: int, shards: int
 ) -> None:
     def work(group: RankGroup) -> tuple[int, bool, bool]:
-        dist, state = Dist(group, shards), Plain().new_state()
+        dist, adapter = Dist(group, shards), Plain()
+        state = adapter.new_state()
         parts = [LocalBatch(None, 1, shards, 0, False) for _ in dist.shards.mine]
         asked: list[int] = []
 
@@ -299,7 +301,7 @@ def test_a_request_to_save_is_answered_once_every_rank_can(
         def train_step(*_) -> None:
             assert asked == [], "asked before the last shard"
 
-        result = StepAttempt(context, Plain(), state, parts, requests=StepRequests(0, own)).run(
+        result = StepAttempt(context, adapter, state, parts, requests=StepRequests(0, own)).run(
             train_step
         )
         totals = result.totals
