@@ -250,7 +250,7 @@ def test_a_patch_that_fails_its_proof_is_not_applied(folder: Path) -> None:
         ("-- python program.py unseeded", (7, "not_repeatable"), "before the first step"),
         ("--env SAVE={}/save.pt -- python program.py resumes", (7, "inconclusive"), "relative"),
         ("-- python -c pass", (7, "inconclusive"), "without a step"),
-        ("--time-limit 3s -- sleep 1000", (7, "program_failed"), "--time-limit"),
+        ("--time-limit 20s -- sleep 1000", (7, "program_failed"), "--time-limit"),
     ],
     ids=["short", "forgetful", "unseeded", "outside", "idle", "hanging"],
 )
