@@ -5,7 +5,7 @@
 .DELETE_ON_ERROR:
 .PHONY: always help venv demo docs dashboard dashboard-types check lint check-types check-dashboard sim soak chaos golden fuzz format bench clean
 .PHONY: ci record test test-quick test-integration test-dashboard test-frameworks test-namespaces test-gpus test-slow test-area known-area test-all test-deploy test-chaos
-.PHONY: test-packages build-packages extras cuda deploy-tools network-tools chromium compiler stacks etcd slurm-tools kubernetes-tools container-tools cloud-tools
+.PHONY: test-packages build-steps build-sim build-packages extras cuda deploy-tools network-tools chromium compiler stacks etcd slurm-tools kubernetes-tools container-tools cloud-tools
 
 # TensorFlow has no build for a later Python, and neither has the pinned torch.
 PYTHON_VERSION := $(shell cat .python-version)
@@ -116,14 +116,23 @@ test-all: test ## everything, each test once
 	@$(MAKE) --no-print-directory --jobs=2 --output-sync=target --keep-going test-slow test-deploy JOBS=$$(($(JOBS) > 1 ? $(JOBS) - 1 : 1))
 	@$(MAKE) --no-print-directory test-chaos
 
-# mypy reads the environment, so pip waits for it. tests/ci makes the large targets only if the tests that it chooses need them.
+# tests/ci makes the large targets only if the tests that it chooses need them.
 ci: test ## what a build runs: test, check, sim, and then the tests that matter most, for CI_MINUTES in all
-	@$(MAKE) --no-print-directory --jobs=2 check-types check-dashboard
-	@$(MAKE) --no-print-directory --jobs=2 cuda build-packages sim ARGS=
-	@$(BIN)/python -m tests.ci --started-at $(STARTED_AT) --minutes $(CI_MINUTES) --jobs $(JOBS) $(ARGS)
+	@$(MAKE) --no-print-directory --jobs=2 build-steps build-sim
+	@$(BIN)/python -m tests.ci run --started-at $(STARTED_AT) --minutes $(CI_MINUTES) --jobs $(JOBS) $(ARGS)
 
 record: $(FRAMEWORKS_STAMP) ## add this machine's durations and passes to the record by which builds choose their tests
-	@$(BIN)/python -m tests.ci --save-record
+	@$(BIN)/python -m tests.ci record
+
+# mypy reads the environment, so pip waits for it.
+build-steps:
+	@$(MAKE) --no-print-directory check-types check-dashboard
+	@$(MAKE) --no-print-directory cuda build-packages
+	@$(BIN)/python -m tests.ci gather
+
+# Those steps mostly use one core. The simulator runs in virtual time, so it can take whatever they leave.
+build-sim:
+	@nice -n 19 $(MAKE) --no-print-directory sim ARGS=
 
 build-packages:
 	@$(MAKE) --silent --jobs=1 $(filter-out stacks extras cuda,$(FOR_SLOW))

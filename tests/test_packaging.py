@@ -175,7 +175,11 @@ TIERS = ("--tier=integration", "--tier=slow", "pytest tests/deployments", "pytes
     ("target", "once", "never"),
     [
         ("test-all", TIERS, ()),
-        ("ci", ["-m tests.ci"], [*TIERS, "tests.stacks", "[jax,tensorflow]", "micromamba"]),
+        (
+            "ci",
+            ["-m tests.ci gather", "-m tests.ci run"],
+            [*TIERS, "tests.stacks", "[jax,tensorflow]", "micromamba"],
+        ),
     ],
 )
 def test_make_runs_each_part_once(target: str, once: list[str], never: list[str]) -> None:

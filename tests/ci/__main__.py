@@ -1,6 +1,7 @@
 """Runs the required tests, and then those that matter most until the time is up. ``make ci`` calls this.
 
-Unknown options are handed to pytest.
+The step ``gather`` lists the tests with their reasons to run, and ``run`` then runs them and hands unknown options to
+pytest. ``record`` only adds this machine's results to the committed record.
 """
 
 from __future__ import annotations
@@ -13,28 +14,26 @@ import sys
 import time
 from pathlib import Path
 
+import msgspec
+
 from tests.ci.candidates import gather
 from tests.ci.listing import list_tests
-from tests.ci.planning import plan
+from tests.ci.planning import Candidate, plan
 from tests.ci.required import required_among
-from tests.ci.running import Runner
+from tests.ci.running import CLOSING_S, Runner
 from tests.ci.summary import summarize
 from tests.compat.releases import LAST
 from tests.suite import budget, record
 
 ROOT = Path(__file__).parents[2]
 FOLDER = ROOT / "build/ci"
-CLOSING_S = 90.0
-"""The time that is kept at the end for interrupting tests, and for the summary."""
+CANDIDATES = FOLDER / "candidates.json"
 
 
 def main() -> int:
     arguments, for_pytest = _parser().parse_known_args()
-    spent_s = time.time() - arguments.started_at
-    deadline_s = time.monotonic() + arguments.minutes * 60 - spent_s - CLOSING_S
-    # Both end the tests in order. A handler also keeps children from inheriting an ignored SIGINT.
-    for number in (signal.SIGINT, signal.SIGTERM):
-        signal.signal(number, signal.default_int_handler)
+    if arguments.step == "run":
+        return _run(arguments.started_at + arguments.minutes * 60, arguments.jobs, for_pytest)
     shutil.rmtree(FOLDER, ignore_errors=True)
     FOLDER.mkdir(parents=True)
     try:
@@ -44,16 +43,26 @@ def main() -> int:
         print(error, file=sys.stderr)
         return 1
     entries = record.read(record.COMMITTED, record.machine_file())
-    if arguments.save_record:
+    if arguments.step == "record":
         record.write(record.COMMITTED, (entries[test] for test in tiers if test in entries))
         print(f"Wrote {record.COMMITTED.relative_to(ROOT)}. Commit it.")
-        return 0
+    else:
+        candidates = gather(ROOT, tiers, entries, required, LAST.commit)
+        CANDIDATES.write_bytes(msgspec.json.encode(candidates))
+    return 0
 
-    candidates = gather(ROOT, tiers, entries, required, LAST.commit)
-    left_s = deadline_s - time.monotonic()
+
+def _run(end_at: float, jobs: int, for_pytest: list[str]) -> int:
+    """Run the gathered tests that fit before a Unix time, and return the exit code."""
+    left_s = end_at - time.time()
+    end_s = time.monotonic() + left_s
+    # Both end the tests in order. A handler also keeps children from inheriting an ignored SIGINT.
+    for number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, signal.default_int_handler)
+    candidates = msgspec.json.decode(CANDIDATES.read_bytes(), type=list[Candidate])
     print(f"{left_s / 60:.0f} minutes are left for {len(candidates)} tests.", flush=True)
-    runner = Runner(ROOT, FOLDER, arguments.jobs, for_pytest)
-    runner.run(plan(candidates, left_s, arguments.jobs, record.head(ROOT)), deadline_s)
+    runner = Runner(ROOT, FOLDER, jobs, for_pytest)
+    runner.run(plan(candidates, left_s - CLOSING_S, jobs, record.head(ROOT)), end_s)
     summary = summarize(candidates, runner.results, budget.last_overrun(ROOT))
     print(*summary.lines, sep="\n")
     return 0 if summary.has_passed else 1
@@ -61,10 +70,10 @@ def main() -> int:
 
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser("python -m tests.ci", description=__doc__, allow_abbrev=False)
+    parser.add_argument("step", choices=["gather", "run", "record"])
     parser.add_argument("--minutes", type=float, default=20.0, help="the limit (default: 20)")
     parser.add_argument("--started-at", type=float, default=time.time(), help="the Unix time from which the minutes count (default: now)")  # fmt: skip
     parser.add_argument("--jobs", type=int, default=3, choices=range(1, 257), metavar="N", help="runs of pytest at a time (default: 3)")  # fmt: skip
-    parser.add_argument("--save-record", action="store_true", help="only add this machine's results to the committed record")  # fmt: skip
     return parser
 
 

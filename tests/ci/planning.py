@@ -108,7 +108,7 @@ def plan(candidates: Iterable[Candidate], seconds: float, jobs: int, seed: str) 
     changed, groups = _take(groups, {Reason.CHANGED}, left_s * CHANGED_SHARE, jobs)
     waiting, groups = _take(groups, {Reason.WAITING}, left_s - _cost(changed, jobs), jobs)
     chosen += changed + waiting
-    # Waiting for an empty machine costs nothing only at the start.
+    # Waiting for an empty machine costs nothing only at the start of the required tests, and of the others.
     chosen.sort(key=lambda group: group.lane is not Lane.ALONE)
     return chosen + groups
 

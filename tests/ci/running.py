@@ -13,10 +13,14 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from distroml.common.host.marked_processes import kill_marked
-from tests.ci.planning import Group
+from tests.ci.planning import Group, Reason
 from tests.ci.scheduling import Batch, Install, next_task
 from tests.suite import record
 
+CLOSING_S = 90.0
+"""The time that is kept at the end for interrupting tests, and for the summary."""
+REQUIRED_CLOSING_S = 25.0
+"""The same for required tests. It is shorter, since a build that interrupts one has failed however it ends."""
 GRACE_S = 40.0
 """The time that interrupted tests get to clean up after the deadline."""
 POLL_S = 0.1
@@ -41,9 +45,18 @@ class Runner:
         self._started = 0
         self.results = Results()
 
-    def run(self, groups: Sequence[Group], deadline_s: float) -> None:
-        """Run groups until none is left that fits, or until this time of the monotonic clock."""
-        queue = list(groups)
+    def run(self, groups: Sequence[Group], end_s: float) -> None:
+        """Run the required groups, and then the others that fit, so as to end by this time of the monotonic clock.
+
+        The required ones have the machine to themselves, since one that is slower than the record needs all its time
+        for them.
+        """
+        required = [group for group in groups if group.reason is Reason.REQUIRED]
+        others = [group for group in groups if group.reason is not Reason.REQUIRED]
+        self._run(required, end_s - REQUIRED_CLOSING_S)
+        self._run(others, end_s - CLOSING_S)
+
+    def _run(self, queue: list[Group], deadline_s: float) -> None:
         try:
             while (left_s := deadline_s - time.monotonic()) > 0:
                 tasks = [task for task, _ in self._running.values()]

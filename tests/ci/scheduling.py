@@ -69,15 +69,11 @@ def next_task(
 def _batch(
     first: Group, later: Sequence[Group], installed: Collection[str], seconds: float
 ) -> Batch:
-    """Add to a group the next ones of its lane, until one does not fit.
-
-    Required tests share a run with no others, since the end of the build may interrupt those.
-    """
+    """Add to a group the next ones of its lane, until one does not fit."""
     groups = [first]
     seconds -= first.seconds
     for group in later:
-        is_alike = (group.reason is Reason.REQUIRED) == (first.reason is Reason.REQUIRED)
-        if not (is_alike and group.lane is first.lane and set(group.targets) <= set(installed)):
+        if not (group.lane is first.lane and set(group.targets) <= set(installed)):
             continue
         if group.seconds > seconds:
             break

@@ -104,7 +104,9 @@ CANDIDATES = st.lists(
 @settings(max_examples=60, derandomize=True)
 @given(CANDIDATES, st.sampled_from([300, 1200, 100_000]), st.integers(1, 3))
 def test_tasks_that_take_their_expected_time_end_in_time_and_keep_apart(candidates, seconds, jobs):
-    queue = plan(candidates, seconds, jobs, "")
+    groups = plan(candidates, seconds, jobs, "")
+    queue = [group for group in groups if group.reason is Reason.REQUIRED]
+    others = [group for group in groups if group not in queue]
     now, ends, installed, ran = 0.0, {}, set(), []
     while True:
         task = next_task(queue, ends, installed, seconds - now) if len(ends) < jobs else None
@@ -119,6 +121,8 @@ def test_tasks_that_take_their_expected_time_end_in_time_and_keep_apart(candidat
         elif ends:
             now = ends.pop(ended := min(ends, key=ends.get))
             installed |= {ended.target} if isinstance(ended, Install) else set()
+        elif others:
+            queue, others = others, []
         else:
             break
         lanes = [getattr(task, "lane", Install) for task in ends]

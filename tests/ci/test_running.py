@@ -108,6 +108,14 @@ def test_a_failure_a_skip_or_a_crash_fails_the_build(tmp_path, write, body, said
     assert summary.lines[-2].startswith(said)
 
 
+def test_no_other_test_runs_before_or_beside_a_required_one(tmp_path, write):
+    write({"test_required.py": "def test(): ..."})
+    write({"test_other.py": "def test(): assert 'passed' in open('build/ci/1/record').read()"})
+    required = candidate("test_required.py::test", reason=Reason.REQUIRED)
+    summary = build(tmp_path, [candidate("test_other.py::test"), required])
+    assert summary.lines[-1] == "2 passed, 0 failed, 0 skipped"
+
+
 def test_packages_are_installed_before_their_tests_and_a_failure_to_do_so_counts(tmp_path, write):
     write({"Makefile": "stacks:\n\ttouch built\nextras:\n\tfalse"})
     write({"test_it.py": "def test_a(): open('built').close()\ndef test_b(): ..."})
