@@ -101,6 +101,8 @@ def install() -> None:
         if line.IN_PLACE in os.environ:
             # The frameworks call gc.collect() before they train, and survivors would wait while it walks all imports.
             gate.on_release.append(gc.freeze)
+            # Python would not finalize the script's frozen globals, and so not flush the files among them.
+            atexit.register(gc.unfreeze)
     if line.LAUNCHER in os.environ and gate is None:
         from . import streams
 

@@ -248,6 +248,17 @@ def test_the_hooks_for_recovery_in_place_do_not_keep_torch_from_being_preloaded(
     assert capfd.readouterr().out == "False False\nTrue True\n"
 
 
+def test_a_newcomer_flushes_the_files_that_its_script_leaves_open(scene):
+    scene.variables[IN_PLACE] = "1"
+    source = """
+        log = open('log', 'w')
+        def note(text): log.write(text)
+        note('the last line')
+    """
+    assert scene.run(scene.standing_by(source)).exit_code() == 0
+    assert (scene.folder / "log").read_text() == "the last line"
+
+
 def test_nothing_is_preloaded_before_the_script_has_chosen_its_gpus(scene, capfd):
     (scene.site / "library").mkdir()
     (scene.site / "library" / "__init__.py").touch()
