@@ -8,6 +8,7 @@ time of all others.
 from __future__ import annotations
 
 import hashlib
+import math
 import statistics
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -73,6 +74,16 @@ class Group(NamedTuple):
         return lane_of(self.file)
 
 
+class Plan(NamedTuple):
+    """A build's two phases, each in its order.
+
+    The required tests have the machine to themselves, since one that is slower than the record needs all its time for them.
+    """
+
+    required: list[Group]
+    others: list[Group]
+
+
 def file_of(test: str) -> str:
     return test.partition("::")[0]
 
@@ -96,21 +107,23 @@ def expected_seconds(tiers: Mapping[str, str], record: Mapping[str, Entry]) -> d
     return {test: known[test] if test in known else estimate(test) for test in tiers}
 
 
-def plan(candidates: Iterable[Candidate], seconds: float, jobs: int, seed: str) -> list[Group]:
+def plan(candidates: Iterable[Candidate], seconds: float, jobs: int, seed: str) -> Plan:
     """Order all tests for a build that has ``jobs`` processes for so many seconds.
 
     ``seed`` breaks ties, so that builds of different commits choose differently even if no record is kept between them.
     """
     groups = sorted(_groups(candidates), key=lambda group: _priority(group, seed))
-    left_s = seconds * jobs
-    chosen, groups = _take(groups, {Reason.REQUIRED, Reason.FAILED}, float("inf"), jobs)
-    left_s -= _cost(chosen, jobs)
-    changed, groups = _take(groups, {Reason.CHANGED}, left_s * CHANGED_SHARE, jobs)
-    waiting, groups = _take(groups, {Reason.WAITING}, left_s - _cost(changed, jobs), jobs)
-    chosen += changed + waiting
-    # Waiting for an empty machine costs nothing only at the start of the required tests, and of the others.
-    chosen.sort(key=lambda group: group.lane is not Lane.ALONE)
-    return chosen + groups
+    required, groups = _take(groups, Reason.REQUIRED, math.inf, jobs)
+    failed, groups = _take(groups, Reason.FAILED, math.inf, jobs)
+    left_s = seconds * jobs - _cost(required + failed, jobs)
+    changed, groups = _take(groups, Reason.CHANGED, left_s * CHANGED_SHARE, jobs)
+    waiting, groups = _take(groups, Reason.WAITING, left_s - _cost(changed, jobs), jobs)
+    return Plan(_alone_first(required), _alone_first(failed + changed + waiting) + groups)
+
+
+def _alone_first(groups: Iterable[Group]) -> list[Group]:
+    """Move the groups that need an empty machine to the start of a phase, where waiting for one costs nothing."""
+    return sorted(groups, key=lambda group: group.lane is not Lane.ALONE)
 
 
 def _groups(candidates: Iterable[Candidate]) -> Iterator[Group]:
@@ -146,12 +159,12 @@ def _priority(group: Group, seed: str) -> tuple[object, ...]:
 
 
 def _take(
-    groups: Sequence[Group], reasons: set[Reason], seconds: float, jobs: int
+    groups: Sequence[Group], reason: Reason, seconds: float, jobs: int
 ) -> tuple[list[Group], list[Group]]:
-    """Split off the first groups with these reasons that fit into the time, and return them and the rest."""
+    """Split off the first groups with this reason that fit into the time, and return them and the rest."""
     taken, rest = [], []
     for group in groups:
-        if group.reason in reasons and (cost := _cost([group], jobs)) <= seconds:
+        if group.reason is reason and (cost := _cost([group], jobs)) <= seconds:
             taken.append(group)
             seconds -= cost
         else:

@@ -13,16 +13,16 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from distroml.common.host.marked_processes import kill_marked
-from tests.ci.planning import Group, Reason
+from tests.ci.planning import Group, Plan
 from tests.ci.scheduling import Batch, Install, next_task
 from tests.suite import record
 
 CLOSING_S = 90.0
 """The time that is kept at the end for interrupting tests, and for the summary."""
-REQUIRED_CLOSING_S = 25.0
-"""The same for required tests. It is shorter, since a build that interrupts one has failed however it ends."""
 GRACE_S = 40.0
-"""The time that interrupted tests get to clean up after the deadline."""
+"""The part of it that interrupted tests get to clean up."""
+REQUIRED_CLOSING_S, REQUIRED_GRACE_S = 25.0, 10.0
+"""The same for required tests. They are shorter, since a build that interrupts one has failed however it ends."""
 POLL_S = 0.1
 _MARK = "TESTS_CI_TASK"
 """The environment variable by which the processes of an interrupted task are found."""
@@ -45,18 +45,12 @@ class Runner:
         self._started = 0
         self.results = Results()
 
-    def run(self, groups: Sequence[Group], end_s: float) -> None:
-        """Run the required groups, and then the others that fit, so as to end by this time of the monotonic clock.
+    def run(self, plan: Plan, end_s: float) -> None:
+        """Run the required groups, and then the others that fit, so as to end by this time of the monotonic clock."""
+        self._run(plan.required, end_s - REQUIRED_CLOSING_S, REQUIRED_GRACE_S)
+        self._run(plan.others, end_s - CLOSING_S, GRACE_S)
 
-        The required ones have the machine to themselves, since one that is slower than the record needs all its time
-        for them.
-        """
-        required = [group for group in groups if group.reason is Reason.REQUIRED]
-        others = [group for group in groups if group.reason is not Reason.REQUIRED]
-        self._run(required, end_s - REQUIRED_CLOSING_S)
-        self._run(others, end_s - CLOSING_S)
-
-    def _run(self, queue: list[Group], deadline_s: float) -> None:
+    def _run(self, queue: list[Group], deadline_s: float, grace_s: float) -> None:
         try:
             while (left_s := deadline_s - time.monotonic()) > 0:
                 tasks = [task for task, _ in self._running.values()]
@@ -72,7 +66,7 @@ class Runner:
                     if isinstance(task, Install) and ended.returncode:
                         queue = [group for group in queue if task.target not in group.targets]
         finally:
-            self._interrupt()
+            self._interrupt(grace_s)
 
     def _start(self, task: Batch | Install) -> None:
         self._started += 1
@@ -104,7 +98,7 @@ class Runner:
             time.sleep(POLL_S)
         return None
 
-    def _interrupt(self) -> None:
+    def _interrupt(self, grace_s: float) -> None:
         """End all tasks as Ctrl-C would, so that fixtures remove what they made, and kill what remains."""
         for process in [process for process in self._running if process.poll() is not None]:
             self._finish(process)
@@ -115,7 +109,7 @@ class Runner:
         }
         for process in self._running:
             process.send_signal(signal.SIGINT)
-        deadline_s = time.monotonic() + GRACE_S
+        deadline_s = time.monotonic() + grace_s
         for process, entries in earlier.items():
             with contextlib.suppress(subprocess.TimeoutExpired):
                 process.wait(max(0.0, deadline_s - time.monotonic()))

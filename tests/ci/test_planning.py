@@ -25,7 +25,8 @@ def changed(test, distance=Distance.FOLDER, age=1, **fields):
 
 
 def order(candidates, seconds=1e9, seed=""):
-    return [one.test for group in plan(candidates, seconds, 1, seed) for one in group.candidates]
+    required, others = plan(candidates, seconds, 1, seed)
+    return [one.test for group in required + others for one in group.candidates]
 
 
 def test_required_and_failed_tests_come_first_then_changed_ones_then_those_that_waited_longest():
@@ -50,7 +51,10 @@ def test_a_long_file_leaves_time_for_others_and_begins_with_its_integration_case
 
 def test_the_tests_of_a_batch_keep_their_order_in_the_file():
     candidates = [waiting("a::first", 1, position=0), changed("a::last", seconds=1, position=1)]
-    assert next_task(plan(candidates, 1e9, 1, ""), [], [], 1e9).tests == ["a::first", "a::last"]
+    assert next_task(plan(candidates, 1e9, 1, "").others, [], [], 1e9).tests == [
+        "a::first",
+        "a::last",
+    ]
 
 
 def test_tests_that_no_change_concerns_get_a_share_of_a_full_build():
@@ -81,7 +85,7 @@ def test_an_unknown_test_takes_as_long_as_its_like_and_a_skip_says_nothing():
 
 @pytest.mark.parametrize(("spare_s", "task"), [(0, Install("stacks")), (-1, None)])
 def test_packages_are_installed_only_if_their_test_fits_afterwards(spare_s, task):
-    queue = plan([waiting("a", 10, targets=("stacks",))], 1e9, 1, "")
+    queue = plan([waiting("a", 10, targets=("stacks",))], 1e9, 1, "").others
     assert next_task(queue, [], [], INSTALL_S["stacks"] + START_S + 10 + spare_s) == task
 
 
@@ -104,9 +108,7 @@ CANDIDATES = st.lists(
 @settings(max_examples=60, derandomize=True)
 @given(CANDIDATES, st.sampled_from([300, 1200, 100_000]), st.integers(1, 3))
 def test_tasks_that_take_their_expected_time_end_in_time_and_keep_apart(candidates, seconds, jobs):
-    groups = plan(candidates, seconds, jobs, "")
-    queue = [group for group in groups if group.reason is Reason.REQUIRED]
-    others = [group for group in groups if group not in queue]
+    queue, others = plan(candidates, seconds, jobs, "")
     now, ends, installed, ran = 0.0, {}, set(), []
     while True:
         task = next_task(queue, ends, installed, seconds - now) if len(ends) < jobs else None
