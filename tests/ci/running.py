@@ -47,14 +47,16 @@ class Runner:
 
     def run(self, plan: Plan, end_s: float) -> None:
         """Run the required groups, and then the others that fit, so as to end by this time of the monotonic clock."""
-        self._run(plan.required, end_s - REQUIRED_CLOSING_S, REQUIRED_GRACE_S)
-        self._run(plan.others, end_s - CLOSING_S, GRACE_S)
+        # A required test keeps a core busy by itself. Any more of them would only keep more nodes alive for longer.
+        busy_jobs = min(self._jobs, os.process_cpu_count() or 1)
+        self._run(plan.required, busy_jobs, end_s - REQUIRED_CLOSING_S, REQUIRED_GRACE_S)
+        self._run(plan.others, self._jobs, end_s - CLOSING_S, GRACE_S)
 
-    def _run(self, queue: list[Group], deadline_s: float, grace_s: float) -> None:
+    def _run(self, queue: list[Group], jobs: int, deadline_s: float, grace_s: float) -> None:
         try:
             while (left_s := deadline_s - time.monotonic()) > 0:
                 tasks = [task for task, _ in self._running.values()]
-                is_free = len(tasks) < self._jobs
+                is_free = len(tasks) < jobs
                 if is_free and (task := next_task(queue, tasks, self._installed, left_s)):
                     if isinstance(task, Batch):
                         queue = [group for group in queue if group not in task.groups]

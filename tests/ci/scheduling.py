@@ -9,8 +9,8 @@ from typing import NamedTuple
 from tests.ci.needs import INSTALL_S, Lane
 from tests.ci.planning import Group, Reason
 
-BATCH_S = 240.0
-"""The expected duration up to which groups share a run of pytest."""
+BATCH_S, LAST_BATCH_S = 240.0, 60.0
+"""The expected duration up to which groups share a run of pytest, and the same at the end of the queue."""
 START_S = 30.0
 """The time that pytest and the warm processes take to start on a busy machine."""
 
@@ -51,6 +51,9 @@ def next_task(
     if Lane.ALONE in lanes:
         return None
     is_installing = any(isinstance(task, Install) for task in running)
+    # No batch takes more than half of what remains, so that the processes end at about the same time.
+    share_s = max(LAST_BATCH_S, sum(group.seconds for group in queue) / 2)
+    batch_s = min(BATCH_S, share_s, left_s - START_S)
     for position, group in enumerate(queue):
         missing = [target for target in group.targets if target not in installed]
         needed_s = START_S + group.seconds + sum(INSTALL_S[target] for target in missing)
@@ -62,7 +65,7 @@ def next_task(
         elif group.lane is Lane.SHARED or not (
             running if group.lane is Lane.ALONE else lanes & {Lane.DEPLOY}
         ):
-            return _batch(group, queue[position + 1 :], installed, min(BATCH_S, left_s - START_S))
+            return _batch(group, queue[position + 1 :], installed, batch_s)
     return None
 
 

@@ -57,6 +57,12 @@ def test_the_tests_of_a_batch_keep_their_order_in_the_file():
     ]
 
 
+@pytest.mark.parametrize(("files", "taken"), [(100, 12), (10, 5), (3, 3)])
+def test_batches_shrink_towards_the_end_of_the_queue(files, taken):
+    queue = plan([waiting(str(number), 20) for number in range(files)], 1e9, 1, "").others
+    assert len(next_task(queue, [], [], 1e9).tests) == taken
+
+
 def test_tests_that_no_change_concerns_get_a_share_of_a_full_build():
     candidates = [
         *(changed(f"changed {number}") for number in range(20)),
