@@ -51,7 +51,7 @@ def next_task(
     if Lane.ALONE in lanes:
         return None
     is_installing = any(isinstance(task, Install) for task in running)
-    # No batch takes more than half of what remains, so that the processes end at about the same time.
+    # Batches shrink with the queue, so that the processes end at about the same time.
     share_s = max(LAST_BATCH_S, sum(group.seconds for group in queue) / 2)
     batch_s = min(BATCH_S, share_s, left_s - START_S)
     for position, group in enumerate(queue):
