@@ -139,8 +139,8 @@ def test_a_sharded_model_restarts_from_memory(start):
     assert first == ALL_STEPS[: FAULT_STEP + 1]
     assert second == ALL_STEPS[second[0] :]
     assert second[0] >= FAULT_STEP - 1, run.err
-    # Its groups are torch's own, so NCCL is configured as under torchrun.
-    assert {(call.nvls, call.blocking) for call in run.network.calls("connect")} == {("", True)}
+    # As in any marked script, the communicators can be aborted, and NVLS is left as under torchrun.
+    assert {(call.nvls, call.blocking) for call in run.network.calls("connect")} == {("", False)}
 
 
 def test_survivors_outlive_the_monitor_of_their_scripts_group(start):
