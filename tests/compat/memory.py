@@ -157,6 +157,13 @@ async def files_of(client: AsyncClient, job_id: str) -> dict[str, str]:
     return found
 
 
+def drop_assumed_echoes(incidents: Iterable[dict[str, Any]]) -> None:
+    """Remove from archived answers the echoes that release 0.5.0 listed without having seen their errors."""
+    for incident in incidents:
+        if (verdict := incident.get("verdict")) and (clues := incident["cause"].get("clues")):
+            verdict["echoes"] = [rank for rank in verdict["echoes"] if rank in clues["echoes"]]
+
+
 def forgotten(before: Any, now: Any, where: str = "") -> list[str]:
     """What of ``before`` is gone or other ``now``, a line each. New fields are no loss; new elements of a list are."""
     if isinstance(before, dict) and isinstance(now, dict):

@@ -45,6 +45,7 @@ from tests.compat.archives import (
 from tests.compat.keyed_requests import recognized
 from tests.compat.memory import (
     DATA,
+    drop_assumed_echoes,
     files_of,
     forgotten,
     of_datasets,
@@ -308,9 +309,7 @@ def _stored(known: Known) -> dict[str, Any]:
     """Without the empty remarks and the outdated count in the answers of two archives, or echoes that 0.5.0 has only assumed."""
     found: dict[str, Any] = copy.deepcopy(known.remembered)
     for one in found.values():
-        for incident in one["incidents"]:
-            if (verdict := incident.get("verdict")) and (clues := incident["cause"].get("clues")):
-                verdict["echoes"] = [rank for rank in verdict["echoes"] if rank in clues["echoes"]]
+        drop_assumed_echoes(one["incidents"])
         for series in one["metrics"]:
             if series["name"] == "skipped_steps":
                 one["job"]["metrics"]["skipped_steps"] = series["values"][-1]
