@@ -7,6 +7,7 @@ pytest. ``record`` only adds this machine's results to the committed record.
 from __future__ import annotations
 
 import argparse
+import os
 import shutil
 import signal
 import subprocess
@@ -61,8 +62,8 @@ def _run(end_at: float, jobs: int, for_pytest: list[str]) -> int:
         signal.signal(number, signal.default_int_handler)
     candidates = msgspec.json.decode(CANDIDATES.read_bytes(), type=list[Candidate])
     print(f"{left_s / 60:.0f} minutes are left for {len(candidates)} tests.", flush=True)
-    runner = Runner(ROOT, FOLDER, jobs, for_pytest)
-    runner.run(plan(candidates, left_s - CLOSING_S, jobs, record.head(ROOT)), end_s)
+    runner, cores = Runner(ROOT, FOLDER, for_pytest), os.process_cpu_count() or 1
+    runner.run(plan(candidates, left_s - CLOSING_S, jobs, cores, record.head(ROOT)), end_s)
     summary = summarize(candidates, runner.results, budget.last_overrun(ROOT))
     print(*summary.lines, sep="\n")
     return 0 if summary.has_passed else 1
@@ -73,7 +74,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("step", choices=["gather", "run", "record"])
     parser.add_argument("--minutes", type=float, default=20.0, help="the limit (default: 20)")
     parser.add_argument("--started-at", type=float, default=time.time(), help="the Unix time from which the minutes count (default: now)")  # fmt: skip
-    parser.add_argument("--jobs", type=int, default=3, choices=range(1, 257), metavar="N", help="runs of pytest at a time (default: 3)")  # fmt: skip
+    parser.add_argument("--jobs", type=int, default=3, choices=range(1, 257), metavar="N", help="runs of pytest at a time, but at most one per core for required tests (default: 3)")  # fmt: skip
     return parser
 
 

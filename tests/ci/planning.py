@@ -75,13 +75,15 @@ class Group(NamedTuple):
 
 
 class Plan(NamedTuple):
-    """A build's two phases, each in its order.
+    """A build's two phases, each in its order and with its number of processes.
 
     The required tests have the machine to themselves, since one that is slower than the record needs all its time for them.
     """
 
     required: list[Group]
     others: list[Group]
+    required_jobs: int
+    jobs: int
 
 
 def file_of(test: str) -> str:
@@ -107,18 +109,22 @@ def expected_seconds(tiers: Mapping[str, str], record: Mapping[str, Entry]) -> d
     return {test: known[test] if test in known else estimate(test) for test in tiers}
 
 
-def plan(candidates: Iterable[Candidate], seconds: float, jobs: int, seed: str) -> Plan:
-    """Order all tests for a build that has ``jobs`` processes for so many seconds.
+def plan(candidates: Iterable[Candidate], seconds: float, jobs: int, cores: int, seed: str) -> Plan:
+    """Order all tests for a build that has ``jobs`` processes on ``cores`` cores for so many seconds.
 
     ``seed`` breaks ties, so that builds of different commits choose differently even if no record is kept between them.
     """
     groups = sorted(_groups(candidates), key=lambda group: _priority(group, seed))
     required, groups = _take(groups, Reason.REQUIRED, math.inf, jobs)
     failed, groups = _take(groups, Reason.FAILED, math.inf, jobs)
-    left_s = seconds * jobs - _cost(required + failed, jobs)
+    # A required test keeps a core busy by itself. Any more of them would only keep more nodes alive for longer.
+    required_jobs = min(jobs, cores)
+    required_s = _cost(required, required_jobs) / required_jobs
+    left_s = (seconds - required_s) * jobs - _cost(failed, jobs)
     changed, groups = _take(groups, Reason.CHANGED, left_s * CHANGED_SHARE, jobs)
     waiting, groups = _take(groups, Reason.WAITING, left_s - _cost(changed, jobs), jobs)
-    return Plan(_alone_first(required), _alone_first(failed + changed + waiting) + groups)
+    others = _alone_first(failed + changed + waiting) + groups
+    return Plan(_alone_first(required), others, required_jobs, jobs)
 
 
 def _alone_first(groups: Iterable[Group]) -> list[Group]:

@@ -38,8 +38,8 @@ class Results:
 class Runner:
     """One build's runs of pytest and make. Each has a subfolder of ``folder`` for its output and its record."""
 
-    def __init__(self, root: Path, folder: Path, jobs: int, options: Sequence[str]) -> None:
-        self._root, self._folder, self._jobs, self._options = root, folder, jobs, options
+    def __init__(self, root: Path, folder: Path, options: Sequence[str]) -> None:
+        self._root, self._folder, self._options = root, folder, options
         self._running: dict[subprocess.Popen[bytes], tuple[Batch | Install, Path]] = {}
         self._installed: set[str] = set()
         self._started = 0
@@ -47,10 +47,8 @@ class Runner:
 
     def run(self, plan: Plan, end_s: float) -> None:
         """Run the required groups, and then the others that fit, so as to end by this time of the monotonic clock."""
-        # A required test keeps a core busy by itself. Any more of them would only keep more nodes alive for longer.
-        busy_jobs = min(self._jobs, os.process_cpu_count() or 1)
-        self._run(plan.required, busy_jobs, end_s - REQUIRED_CLOSING_S, REQUIRED_GRACE_S)
-        self._run(plan.others, self._jobs, end_s - CLOSING_S, GRACE_S)
+        self._run(plan.required, plan.required_jobs, end_s - REQUIRED_CLOSING_S, REQUIRED_GRACE_S)
+        self._run(plan.others, plan.jobs, end_s - CLOSING_S, GRACE_S)
 
     def _run(self, queue: list[Group], jobs: int, deadline_s: float, grace_s: float) -> None:
         try:

@@ -24,8 +24,8 @@ def changed(test, distance=Distance.FOLDER, age=1, **fields):
     return waiting(test, reason=Reason.CHANGED, change=Relevance(distance, age, "x.py"), **fields)
 
 
-def order(candidates, seconds=1e9, seed=""):
-    required, others = plan(candidates, seconds, 1, seed)
+def order(candidates, seconds=1e9, seed="", jobs=1):
+    required, others, *_ = plan(candidates, seconds, jobs, 1, seed)
     return [one.test for group in required + others for one in group.candidates]
 
 
@@ -51,7 +51,7 @@ def test_a_long_file_leaves_time_for_others_and_begins_with_its_integration_case
 
 def test_the_tests_of_a_batch_keep_their_order_in_the_file():
     candidates = [waiting("a::first", 1, position=0), changed("a::last", seconds=1, position=1)]
-    assert next_task(plan(candidates, 1e9, 1, "").others, [], [], 1e9).tests == [
+    assert next_task(plan(candidates, 1e9, 1, 1, "").others, [], [], 1e9).tests == [
         "a::first",
         "a::last",
     ]
@@ -59,7 +59,7 @@ def test_the_tests_of_a_batch_keep_their_order_in_the_file():
 
 @pytest.mark.parametrize(("files", "taken"), [(100, 12), (10, 5), (3, 3)])
 def test_batches_shrink_towards_the_end_of_the_queue(files, taken):
-    queue = plan([waiting(str(number), 20) for number in range(files)], 1e9, 1, "").others
+    queue = plan([waiting(str(number), 20) for number in range(files)], 1e9, 1, 1, "").others
     assert len(next_task(queue, [], [], 1e9).tests) == taken
 
 
@@ -70,6 +70,15 @@ def test_tests_that_no_change_concerns_get_a_share_of_a_full_build():
         waiting("b"),
     ]
     assert {"a", "b"} == set(order(candidates, seconds=10 * GROUP_S)[8:10])
+
+
+def test_the_shares_are_of_the_time_that_required_tests_leave_at_one_per_core():
+    candidates = [
+        waiting("required", seconds=10 * GROUP_S, reason=Reason.REQUIRED),
+        *(changed(f"changed {number}") for number in range(20)),
+        waiting("a"),
+    ]
+    assert order(candidates, seconds=15 * GROUP_S, jobs=2).index("a") == 1 + 8
 
 
 def test_builds_of_other_commits_choose_differently_without_a_record():
@@ -91,7 +100,7 @@ def test_an_unknown_test_takes_as_long_as_its_like_and_a_skip_says_nothing():
 
 @pytest.mark.parametrize(("spare_s", "task"), [(0, Install("stacks")), (-1, None)])
 def test_packages_are_installed_only_if_their_test_fits_afterwards(spare_s, task):
-    queue = plan([waiting("a", 10, targets=("stacks",))], 1e9, 1, "").others
+    queue = plan([waiting("a", 10, targets=("stacks",))], 1e9, 1, 1, "").others
     assert next_task(queue, [], [], INSTALL_S["stacks"] + START_S + 10 + spare_s) == task
 
 
@@ -114,7 +123,7 @@ CANDIDATES = st.lists(
 @settings(max_examples=60, derandomize=True)
 @given(CANDIDATES, st.sampled_from([300, 1200, 100_000]), st.integers(1, 3))
 def test_tasks_that_take_their_expected_time_end_in_time_and_keep_apart(candidates, seconds, jobs):
-    queue, others = plan(candidates, seconds, jobs, "")
+    queue, others, *_ = plan(candidates, seconds, jobs, jobs, "")
     now, ends, installed, ran = 0.0, {}, set(), []
     while True:
         task = next_task(queue, ends, installed, seconds - now) if len(ends) < jobs else None

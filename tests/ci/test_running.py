@@ -55,8 +55,8 @@ def candidate(test, seconds=1, reason=Reason.WAITING, **fields):
 
 
 def build(root: Path, candidates):
-    runner = running.Runner(root, root / "build/ci", 2, ["--strict-skips"])
-    runner.run(plan(candidates, 1000, 2, ""), time.monotonic() + 1000)
+    runner = running.Runner(root, root / "build/ci", ["--strict-skips"])
+    runner.run(plan(candidates, 1000, 2, 2, ""), time.monotonic() + 1000)
     return summarize(candidates, runner.results)
 
 
