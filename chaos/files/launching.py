@@ -18,7 +18,10 @@ SILENCE_S = 180.0
 """The longest wait for the script's next point, for standby processes, or for processes to end."""
 POLL_S = 0.005
 FASTER_STARTS = "import atexit, gc\ngc.set_threshold(200_000)\natexit.register(gc.freeze)\n"
-"""Most of a play's time goes into starting and ending Python with torch, and a quarter of that into collecting garbage."""
+"""Most of a play's time goes into starting and ending Python with torch, and a quarter of that into collecting garbage.
+
+Python does not flush a frozen file at its exit, so a script of the harness must close or flush what it writes.
+"""
 
 
 class Interrupted(Exception):
