@@ -67,7 +67,7 @@ def _llama_factory(stage: str, row: Callable[..., samples.Row]) -> Program:
         max_steps={STEPS} save_steps={SAVE_EVERY} eval_steps={SAVE_EVERY}""",
         partial(samples.write_described_rows, row),
         GPT,
-        variables=(("PYTHONPATH", str(llama_factory.PACKAGES)),),
+        variables=llama_factory.VARIABLES,
         own_launcher="env FORCE_TORCHRUN=1 NPROC_PER_NODE={ranks} {command}",
         install=llama_factory.install,
     )

@@ -14,10 +14,12 @@ from pathlib import Path
 PACKAGES = Path(sys.prefix) / "llamafactory" / "site-packages"
 INSTALL_TIMEOUT_S = 600
 REQUIREMENTS = """
-    llamafactory==0.9.5 transformers==5.6.0 trl==0.24.0 peft==0.18.1 accelerate==1.11.0 datasets==4.0.0
-    antlr4-python3-runtime==4.9.3 dill==0.3.8 fsspec==2025.3.0 httpcore==1.0.9 httpx==0.28.1 huggingface_hub==1.33.0
-    kernels==0.12.3 multiprocess==0.70.16 omegaconf==2.3.0 tokenizers==0.22.2 torchaudio==2.11.1"""
+    llamafactory==0.9.5 transformers==5.6.0 trl==0.24.0 peft==0.18.1 accelerate==1.11.0
+    antlr4-python3-runtime==4.9.3 httpcore==1.0.9 httpx==0.28.1 huggingface_hub==1.33.0
+    kernels==0.12.3 omegaconf==2.3.0 tokenizers==0.22.2 torchaudio==2.11.1"""
 """Only what training imports. Their own requirements would bring a web interface, and perhaps another torch."""
+VARIABLES = (("PYTHONPATH", str(PACKAGES)), ("DISABLE_VERSION_CHECK", "1"))
+"""It asks for ``datasets`` 4.0 at most, which fails on Python 3.14, so it gets the newer one of the tests."""
 
 
 def install() -> None:
