@@ -23,7 +23,7 @@ MAX_LOGS = 200
 """The maximum number of logs kept for one failure. The newest are kept."""
 MAX_LOG_BYTES = 2**20
 """The maximum size of a kept log. A longer log loses its beginning."""
-_LOG_NAME = re.compile(r"(^|\.)(log|out)(\.\d+)?$")
+_LOG_NAME = re.compile(r"(^|\.)(log|out|err)(\.\d+)?$")
 _FACTORY = pytest.StashKey[tuple[Path, set[str]]]()
 """The base directory of ``tmp_path_factory``, and those of its entries that belong to earlier tests."""
 

@@ -20,6 +20,7 @@ TESTS = """
     @pytest.fixture
     def worker(tmp_path):
         (tmp_path / "rank.log").write_text("a very long log: step 7")
+        (tmp_path / "err").write_text("killed")
         (tmp_path / "weights.bin").write_text("0")
         with scratch_directory() as directory:
             Path("scratch").write_text(directory)
@@ -48,6 +49,7 @@ def test_a_failure_keeps_its_report_and_its_own_logs(pytester, run_suite, monkey
     report = kept.pop("report.txt")
     assert "AssertionError: the cause" in report
     assert "Captured stdout setup\nprinted before" in report
+    assert kept.pop("err") == "killed"
     assert kept == {"node.log": "elected", "rank.log": " step 7", "worker.log": "parked"}
     assert not Path((pytester.path / "scratch").read_text()).exists()
 
