@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 from typing import Any
 
 import pytest
@@ -101,11 +102,17 @@ def test_what_is_not_an_object_is_refused(body: bytes) -> None:
         parse_spec(body)
 
 
+TRAILING_COMMA_AT = (
+    "line 1 column 11 (char 10)" if sys.version_info >= (3, 13) else "line 2 column 1 (char 12)"
+)
+"""An older Python points at what follows the comma."""
+
+
 @pytest.mark.parametrize(
     ("body", "says"),
     [
         (b"name: x", "YAML and TOML are for 'distroml submit'"),
-        (b'{"seed": 1,\n}', "line 1 column 11 (char 10). Hint: no comma follows"),
+        (b'{"seed": 1,\n}', f"{TRAILING_COMMA_AT}. Hint: no comma follows"),
         (b'{"name": "a b"}', "Expected 1 to 63 letters, digits, '.', '_' or '-'"),
         (b'{"seed": "1"}', "Expected `int`, got `str`; '1' was given"),
     ],
