@@ -42,6 +42,8 @@ class Program(NamedTuple):
     own_launcher: str = ""
     """For a tool that starts torchrun itself: how its users run ``{command}`` on ``{ranks}`` ranks."""
     install: Callable[[], None] = lambda: None
+    flaws: tuple[str, ...] = ()
+    """The kinds of the warnings that are true of it."""
 
     def arguments(self, *, nodes: int, ranks_per_node: int) -> list[str]:
         """Return what follows ``python`` or ``torchrun``, or the whole command of a tool."""
@@ -115,7 +117,7 @@ PROGRAMS = {
     "lightning-lstm": _demo(
         "LightningLSTM",
         f"{_WORDS} --trainer.use_distributed_sampler false --trainer.gradient_clip_val 0.25",
-    ),
+    )._replace(flaws=("same_batches",)),  # its sampler ignores the rank
     "lightning-boring": _demo(
         "BoringModel",
         """--data lightning.pytorch.demos.BoringDataModule --trainer.limit_train_batches 3

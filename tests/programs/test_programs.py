@@ -33,7 +33,8 @@ async def expected(name: str, folder: Path) -> Digests:
 async def test_a_calm_run_is_the_programs_own(name: str, expected: Digests, job: Job) -> None:
     await job.submit(PROGRAMS[name], holds={})
     assert await job.output() == expected
-    assert (await job.client.incidents(job.id))["incidents"] == []
+    incidents = (await job.client.incidents(job.id))["incidents"]
+    assert tuple(one["cause"]["kind"] for one in incidents) == PROGRAMS[name].flaws
     assert NOT_IN_PLACE not in await job.log()
 
 
@@ -56,4 +57,5 @@ async def test_program_recovers_in_place_from_a_kill_and_the_loss_of_rank_0s_nod
     assert all(f"rank {rank} recovers in place" in log for rank in (0, 1)), log
     assert output == expected
     incidents = (await job.client.incidents(job.id))["incidents"]
-    assert [one["steps_lost"] for one in incidents] == [0, 0]
+    failures = [one for one in incidents if one["cause"]["kind"] not in PROGRAMS[name].flaws]
+    assert [one["steps_lost"] for one in failures] == [0, 0]
