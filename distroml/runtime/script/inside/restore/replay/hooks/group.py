@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
 import torch
@@ -219,13 +220,9 @@ def _uncovered(name: str) -> Callable[..., Any]:
     return lambda self, *arguments, **named: self.uncovered(name, name, *arguments, **named)
 
 
-def _native_in_replay(name: str) -> property:
+def _native_in_replay(name: str, group: WaitingGroup) -> Any:
     """Return an attribute that is torch's own during replay, whose newcomers never get a plain group."""
-    return property(
-        lambda group: getattr(
-            super(DetachableGroup if link.is_replayed else WaitingGroup, group), name
-        )
-    )
+    return getattr(super(DetachableGroup if link.is_replayed else WaitingGroup, group), name)
 
 
 def _devices(group: WaitingGroup) -> list[torch.device]:
@@ -233,10 +230,8 @@ def _devices(group: WaitingGroup) -> list[torch.device]:
 
     Torch checks for the CPU before ``monitored_barrier`` and ``async_save``.
     """
-    if not link.is_replayed:
-        return group.devices
-    native = getattr(super(DetachableGroup, group), torch_compat.DEVICE_TYPES)
-    return native or [device for device in group.devices if device.type == "cpu"]
+    devices = _native_in_replay(torch_compat.DEVICE_TYPES, group)
+    return devices or [device for device in group.devices if device.type == "cpu"]
 
 
 setattr(WaitingGroup, torch_compat.DEVICE_TYPES, property(_devices))
@@ -244,7 +239,7 @@ for _each in (
     *("abort", "get_backend", torch_compat.backend_of.__name__),
     *(torch_compat.start_coalescing.__name__, torch_compat.end_coalescing.__name__),
 ):
-    setattr(WaitingGroup, _each, _native_in_replay(_each))
+    setattr(WaitingGroup, _each, property(partial(_native_in_replay, _each)))
 for _each in ("all_gather_single", torch_compat.FORMER_ALL_GATHER):
     setattr(WaitingGroup, _each, covered(WaitingGroup.gathering_into, _each))
 for _each in {*calls.NAMES, *_MESSAGES, "merge_remote_group", "split_group"} - {
