@@ -19,7 +19,7 @@ REQUIREMENTS = """
     kernels==0.12.3 omegaconf==2.3.0 tokenizers==0.22.2 torchaudio==2.11.1"""
 """Only what training imports. Their own requirements would bring a web interface, and perhaps another torch."""
 VARIABLES = (("PYTHONPATH", str(PACKAGES)), ("DISABLE_VERSION_CHECK", "1"))
-"""It asks for ``datasets`` 4.0 at most, which fails on Python 3.14, so it gets the newer one of the tests."""
+"""LLaMA-Factory asks for ``datasets`` 4.0 at most, which fails on Python 3.14, so it gets the newer one of the tests."""
 
 
 def install() -> None:
