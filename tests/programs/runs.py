@@ -56,6 +56,13 @@ def _download(model: str) -> str:
     return Path(folder).name
 
 
+def _packages_of(program: Program) -> list[str]:
+    """Return the name and version of each package that the program can import."""
+    own = dict(program.variables).get("PYTHONPATH")
+    found = metadata.distributions(path=[own, *sys.path] if own else sys.path)
+    return sorted({f"{one.name} {one.version}" for one in found})
+
+
 def _launch(program: Program, folder: Path, arguments: list[str]) -> str:
     """Run the program under torchrun, which a tool starts by itself, and return what it prints."""
     if not program.own_launcher:
@@ -93,10 +100,9 @@ async def under_torchrun(program: Program, folder: Path) -> Digests:
         return described(folder / "out")
 
     sources = [HERE / "samples.py", HERE / "outputs.py", *sorted(HERE.glob("code/*.*"))]
-    packages = sorted({f"{one.name} {one.version}" for one in metadata.distributions()})
-    packages.append(llama_factory.REQUIREMENTS)
     revision = _download(program.model) if program.model else ""
-    inputs = [*arguments, revision, *packages, *(one.read_text() for one in sources)]
+    inputs = [*arguments, *map("=".join, program.variables), revision, *_packages_of(program)]
+    inputs += (one.read_text() for one in sources)
     return await kept(file_for("program", *inputs), compute)
 
 
