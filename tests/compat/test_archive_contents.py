@@ -43,6 +43,7 @@ EMPTY_ON_NODES = {
     "needs an agent that was restarted while its workers ran": "Node.workers_since",
     "is set only in a cluster that was restored or revived": "ClusterState.refoundings Job.restored",
     "is set only in a cluster that was restored and not confirmed": "ClusterState.unconfirmed_restore",
+    "is set only by the nodes of distroml-run, whose log ends with the run": "Node.labels",
     "needs a container runtime": "Job.image_pin",
     "needs more removed jobs than the state lists": "ClusterState.dropped_leftovers",
     "is set by the log behind the snapshot, for the commit that is queued": "Job.ending Job.unstored",

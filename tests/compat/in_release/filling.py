@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 from msgspec import inspect as types
 
-VARIANTS = 24
+VARIANTS = 26
 """At least as many as the longest enumeration has members."""
 _PATTERNED = (
     "a",
