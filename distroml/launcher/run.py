@@ -27,7 +27,7 @@ from distroml.launcher.ranks.logs import Logs
 from distroml.launcher.ranks.server import RankServer
 from distroml.launcher.ranks.suspension import Suspension
 from distroml.launcher.ranks.warnings import WarningRelay
-from distroml.launcher.signals import Signalled, leave_to_ranks
+from distroml.launcher.signals import Signalled, leave_to_ranks, note_relayed
 from distroml.launcher.story.recorder import Recorder
 from distroml.launcher.story.teller import Teller
 from distroml.runtime.script.inside.fronts.loops.stored.reading import text_in
@@ -115,7 +115,8 @@ class Run:
                 if number == signal.SIGTERM:
                     self._await_spares()
         except Ended as end:
-            number = end.number
+            if (number := end.number) == signal.SIGINT:
+                note_relayed(number)
             if end.exit_code == 0:
                 note_success(self._host.directory)
             raise

@@ -13,6 +13,8 @@ ECHO_S = 0.5
 """Signals within this time count as one: ``timeout`` and ``uv run`` repeat what the whole process group has received."""
 WARNINGS = ("SIGUSR1", "SIGUSR2")
 """The signals with which schedulers ask a job to save."""
+_relayed: set[int] = set()
+"""The signals that have ended the run on another host, and have not arrived at this one yet."""
 
 
 class Signalled(BaseException):
@@ -28,15 +30,27 @@ def raise_on(names: Iterable[str]) -> None:
 
     def handle(number: int, frame: object) -> None:
         nonlocal last_s
-        if time.monotonic() - last_s >= ECHO_S:
-            last_s = time.monotonic()
+        if time.monotonic() - last_s < ECHO_S:
+            return
+        last_s = time.monotonic()
+        if number not in _relayed:
             raise Signalled(number)
+        _relayed.remove(number)
+        say(f"the run is already ending; another {signal.Signals(number).name} stops the waiting")
 
     for name in names:
         try:
             signal.signal(signal.Signals[name], handle)
         except (KeyError, OSError):
             say(f"--signals-to-handle: {name} is not a signal that can be handled")
+
+
+def note_relayed(number: signal.Signals) -> None:
+    """Count the next such signal as the one that another host has passed on, and not as a second one.
+
+    Tools such as ``srun`` and ``pdsh`` send one Ctrl-C to every host, and the first host's news can overtake it.
+    """
+    _relayed.add(number)
 
 
 def leave_to_ranks(

@@ -2,6 +2,7 @@
 
 import contextlib
 import signal
+import time
 
 import pytest
 
@@ -9,12 +10,26 @@ from chaos import network
 from chaos.processes import own_mark
 from distroml.cli.report.record import finding, format
 from distroml.launcher.rendezvous.network import bound
+from distroml.launcher.signals import ECHO_S
 from tests.launcher.rendezvous.copies import Copies
 from tests.suite.scratch import scratch_directory
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
 
 SAFE = "the run can lose any one host"
+SAVES_AT_CTRL_C = """
+import pathlib, time
+
+try:
+    print("it trains", flush=True)
+    time.sleep(600)
+except KeyboardInterrupt:
+    print("it saves", flush=True)
+    while not pathlib.Path("finish").exists():
+        time.sleep(0.05)
+    print("it has saved", flush=True)
+    time.sleep(600)
+"""
 
 
 @pytest.fixture
@@ -171,6 +186,27 @@ def test_ctrl_c_on_one_host_ends_all_whatever_their_roles(copies, as_pod):
     assert copies.exit_codes(*"abc") == [1, 1, 1]
     assert "interrupted by SIGINT" in copies.output("a")
     assert [copies.ranks(name) for name in "abc"] == [{0}, {1}, set()]
+
+
+@pytest.mark.slow
+def test_one_ctrl_c_on_each_host_is_no_second_one(copies, as_pod):
+    (copies.directory / "train.py").write_text(SAVES_AT_CTRL_C)
+    for rank, name in enumerate("ab"):
+        as_pod(name, rank, "--no-standby --shutdown-timeout 600")
+    for name in "ab":
+        copies.says(name, "it trains")
+    late = copies.processes["a"]
+    copies.processes["b"].send_signal(signal.SIGINT)
+    copies.says("a", "it saves")
+    late.send_signal(signal.SIGINT)
+    copies.until("an answer", lambda: "already ending" in copies.output("a") or late.poll())
+    (copies.directory / "finish").touch()
+    copies.until("the save", lambda: "it has saved" in copies.output("a") or late.poll())
+    assert "it has saved" in copies.output("a")
+
+    time.sleep(ECHO_S)
+    late.send_signal(signal.SIGINT)
+    assert copies.exit_codes("a") == [1]
 
 
 @pytest.mark.slow
