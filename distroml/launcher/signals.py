@@ -48,7 +48,7 @@ def raise_on(names: Iterable[str]) -> None:
 def note_relayed(number: signal.Signals) -> None:
     """Count the next such signal as the one that another host has passed on, and not as a second one.
 
-    Tools such as ``srun`` and ``pdsh`` send one Ctrl-C to every host, and the first host's news can overtake it.
+    A scheduler or a parallel shell can send one Ctrl-C to every host, and the first host's news can overtake it.
     """
     _relayed.add(number)
 
